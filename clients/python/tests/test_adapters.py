@@ -86,6 +86,13 @@ def test_the_adapters_write_inside_a_transaction(fulcrum_router: str, fulcrum_db
     assert fulcrum_keyspace.count() == 0
 
 
+def test_the_django_cache_deletes_in_a_leaderless_keyspace(fulcrum_router: str, fulcrum_db: Any) -> None:
+    cache = cache_of(fulcrum_router, fulcrum_db.create_keyspace("leaderless-cache", mode="leaderless", groups=1))
+    cache.set("login", "alice")
+    cache.delete("login")
+    assert cache.get("login") is None
+
+
 @pytest.mark.parametrize("has_counters", [True, False])
 def test_prune_keeps_the_writes_of_a_former_delta_channel(
     fulcrum_db: Any, fulcrum_keyspace: Any, has_counters: bool

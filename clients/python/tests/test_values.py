@@ -197,6 +197,31 @@ async def test_touch_only_extends_an_expiry_and_update_keeps_it(connect: Any, mo
             await done(keyspace.touch(prefix, 600))
 
 
+async def test_each_leaderless_delete_reads_at_its_quorum(connect: Any, monkeypatch: Any, prefix: str) -> None:
+    db = await connect()
+    options = {"mode": "leaderless", "default_level": "eventual", "groups": 1}
+    keyspace = await done(db.create_keyspace("weak-reads", exist_ok=True, **options))
+    call = keyspace._access.core.call
+    reads = []
+
+    async def record(method: Any, request: Any, retries: Any) -> Any:
+        if method.field in ("get", "batch_get"):
+            reads.append((request.options.consistency.WhichOneof("level"), len(request.options.acceptable)))
+        return await call(method, request, retries)
+
+    monkeypatch.setattr(keyspace._access.core, "call", record)
+    deletes: list[Any] = [
+        ("delete", prefix),
+        ("delete_many", [prefix]),
+        ("update", prefix, lambda _: fulcrum.DELETE_KEY),
+    ]
+    for name, *arguments in deletes:
+        await done(keyspace.put(prefix, "value"))
+        await done(getattr(keyspace, name)(*arguments))
+        assert reads[-1] == ("session", 0), name
+        assert await done(keyspace.get(prefix, level="session")) is None
+
+
 def test_update_keeps_a_renewal_that_follows_its_read(shared: Any, prefix: str) -> None:
     version = shared.put(prefix, "a", ttl=600).version
     first = shared.get(prefix).expires_at_ms

@@ -27,8 +27,10 @@ from fulcrum.errors import (
 )
 from fulcrum.v1 import admin_pb2 as admin, kv_pb2 as kv, types_pb2 as pb
 
-# The read before a write accepts `eventual`, because the write may need fewer replicas than a `session` read.
-CONTEXT_READ: BatchOptions = {"level": "session", "accept": ["eventual"]}
+# A delete removes only the values that its read has found, so that read needs its full quorum.
+READ_BEFORE_DELETE: BatchOptions = {"level": "session"}
+# A put may need fewer replicas than a `session` read. It keeps a value that the read has missed as a sibling.
+READ_BEFORE_PUT: BatchOptions = {"level": "session", "accept": ["eventual"]}
 Page = TypeVar("Page", kv.ScanPage, kv.DeleteRangeProgress)
 OneWrite = kv.PutRequest | kv.DeleteRequest | kv.IncrementRequest
 
@@ -173,7 +175,7 @@ class Access:
         deadline: float,
         history: History | None = None,
     ) -> Written:
-        """Sends a put or delete. In a `leaderless` keyspace, it replaces the values that this client has last seen."""
+        """Sends a put or delete. In a `leaderless` keyspace, only a put may use the context that the client knows."""
         check_outside_transaction()
         history = history or History()
         is_put = isinstance(request, kv.PutRequest)
@@ -188,8 +190,9 @@ class Access:
         is_leaderless = needs_context and await self.mode(deadline) == pb.MODE_LEADERLESS
         known = None
         if is_leaderless:
-            known = self.session.contexts.get(request.key)
-            request.context = known or (await self.get(request.key, CONTEXT_READ, deadline)).context
+            known = self.session.contexts.get(request.key) if is_put else None
+            read = READ_BEFORE_PUT if is_put else READ_BEFORE_DELETE
+            request.context = known or (await self.get(request.key, read, deadline)).context
 
         try:
             response = await self.write(wire.PUT if is_put else wire.DELETE, request, deadline, history)
@@ -263,6 +266,7 @@ class Access:
 
     async def write_entry(self, writes: list[pb.Write], deadline: float) -> list[pb.WriteOutcome]:
         """Sends writes of one partition key, which form one log entry. Unlike `write_many`, it never separates them."""
+        await self._read_contexts(writes, deadline)
         rejections = Retries(deadline, False, self.session)
         history = History()
         while True:
@@ -316,12 +320,7 @@ class Access:
         self, request: kv.BatchWriteRequest, errors: dict[bytes, FulcrumError], deadline: float, history: History
     ) -> Batch[int]:
         """Adds failed writes to `errors`. Writes that were certainly not applied are sent singly first."""
-        is_leaderless = await self.mode(deadline) == pb.MODE_LEADERLESS
-        if is_leaderless:
-            rows = await self.get_many([write.key for write in request.writes], CONTEXT_READ, deadline)
-            for write, row in zip(request.writes, rows, strict=True):
-                write.context = row.context
-
+        is_leaderless = await self._read_contexts(request.writes, deadline)
         response, retries = await self.send(wire.BATCH_WRITE, request, deadline, history)
         versions = Batch([item.outcome.applied.version for item in response.items], response.receipts)
         self.session.observe(versions._receipts)
@@ -356,6 +355,16 @@ class Access:
             await on_loop()
             await asyncio.gather(*repeats)
         return versions
+
+    async def _read_contexts(self, writes: Sequence[pb.Write], deadline: float) -> bool:
+        """Gives the writes of a `leaderless` keyspace their causal contexts. Returns whether it is one."""
+        if await self.mode(deadline) != pb.MODE_LEADERLESS:
+            return False
+        read = READ_BEFORE_DELETE if any(write.HasField("delete") for write in writes) else READ_BEFORE_PUT
+        rows = await self.get_many([write.key for write in writes], read, deadline)
+        for write, row in zip(writes, rows, strict=True):
+            write.context = row.context
+        return True
 
     def _single_request(self, write: pb.Write) -> kv.PutRequest | kv.DeleteRequest:
         if write.HasField("put"):

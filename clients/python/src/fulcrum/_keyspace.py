@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mappi
 from typing import Any, Final, TypeVar, Unpack, overload
 
 from fulcrum import _wire as wire, errors
-from fulcrum._access import Access, until_unchanged
+from fulcrum._access import READ_BEFORE_DELETE, Access, until_unchanged
 from fulcrum._codecs import Codec, M, V, codec_of
 from fulcrum._core import Retries
 from fulcrum._keys import OMITTED, Key, encode_key, encode_keys
@@ -130,7 +130,7 @@ class Keyspace[V = bytes]:
         return kv.PutRequest(keyspace=self.name, key=encode_key(key), value=data, **wire.expiry(ttl, keep_expiry))
 
     def delete(self, key: Key, **options: Unpack[WriteOptions]) -> Pending[Written]:
-        """Deletes a key. In a `leaderless` keyspace, it removes the values that `put` would replace.
+        """Deletes a key. In a `leaderless` keyspace, it first reads the key from `read_quorum` replicas.
 
         Raises the errors of `put`.
         """
@@ -181,7 +181,8 @@ class Keyspace[V = bytes]:
         """Replaces the values of a key with `merge(values)`, or deletes them if that is `fulcrum.DELETE_KEY`.
 
         A concurrent update is not lost. A `leaderless` keyspace keeps it as a sibling, which the next update merges.
-        In other modes, the client calls `merge` again. Without `ttl`, the expiry stays.
+        In other modes, the client calls `merge` again. It also does so before a `leaderless` delete, unless its first
+        read had the level `session`. Without `ttl`, the expiry stays.
 
         After two conflicts, the call continues as a transaction if the mode has them, so writers cannot starve it.
 
@@ -220,6 +221,9 @@ class Keyspace[V = bytes]:
             nonlocal lost
             entry = await self._access.get(encoded, {}, deadline)
             value = await change(entry)
+            if value is None and _may_lack_values(entry._receipt):
+                entry = await self._access.get(encoded, READ_BEFORE_DELETE, deadline)
+                value = await change(entry)
             try:
                 return await self._access.rewrite(entry, value, expiry, deadline)
             except errors.ConditionFailedError:
@@ -470,6 +474,10 @@ class Keyspace[V = bytes]:
             if not page.resume_token:
                 return sorted(locks, key=lambda lock: lock.key)
             request.resume_token = page.resume_token
+
+
+def _may_lack_values(receipt: pb.Receipt) -> bool:
+    return receipt.mode == pb.MODE_LEADERLESS and not receipt.achieved.HasField("session")
 
 
 class Scan[V = bytes]:
