@@ -89,7 +89,7 @@ class Scenario:
     async def result(self, step: Step, t: Any) -> Step:
         db = self.clients[step.get("client", 1) - 1]
         keyspace = db.keyspace(f"{self.flavour}-{step.get('in', 'main')}")
-        if t:
+        if t and not step.get("plain"):
             return await self.call_in_transaction(step, t, keyspace)
         try:
             return await self.call(step, db, keyspace)
@@ -105,7 +105,10 @@ class Scenario:
             t.fence(self.named[step["name"]])
             return {}
         arguments = [step[name] for name in ("key", "value") if name in step]
-        result = await done(getattr(t, step["do"])(keyspace, *arguments, **options_of(step)))
+        options = options_of(step)
+        if must := {name: options.pop(name) for name in list(options) if name.startswith("if_")}:
+            t.require(keyspace, step["key"], **must)
+        result = await done(getattr(t, step["do"])(keyspace, *arguments, **options))
         if step["do"] == "delete_range":
             return {"deleted": result}
         return self.describe(step, result) if step["do"] == "scan" else {"value": text(result)}
@@ -118,6 +121,18 @@ class Scenario:
                 names = [f"{self.flavour}-{name}" for name in step["keyspaces"]]
                 self.named[step["name"]] = await done(db.snapshot(*names))
                 return {}
+            case "ensure_keyspace":
+                await done(db.create_keyspace(keyspace.name, exist_ok=True, **step["options"]))
+                return {}
+            case "put_many" if "size" in step:
+                await done(
+                    keyspace.put_many({k: value.ljust(step["size"], ".") for k, value in step["values"].items()})
+                )
+                return {}
+            case "get_many" if "size" in step:
+                rows = await done(keyspace.get_many(step["keys"]))
+                assert all(len(row.value) == step["size"] for row in rows if row)
+                return {"values": [row and row.value.decode().rstrip(".") for row in rows], "whole": is_whole([rows])}
             case "close":
                 await done(self.named[step["name"]].close())
                 return {}

@@ -4,6 +4,8 @@ import asyncio
 import copy
 import multiprocessing
 import pickle
+import signal
+import weakref
 from concurrent.futures import ProcessPoolExecutor
 from typing import Any
 
@@ -34,8 +36,9 @@ async def test_every_plain_write_is_rejected(connect: Any, shared: fulcrum.Keysp
                 with pytest.raises(InvalidError, match="outside_transaction"):
                     await done(getattr(keys, name)(*arguments))
             assert await done(keys.get(prefix))
-        with pytest.raises(InvalidError, match="outside_transaction"):
-            await transact(other, delete)
+        for client in db, other:
+            with pytest.raises(InvalidError, match=r"pass `t`.*t\.transact.*outside_transaction"):
+                await transact(client, delete)
 
     await transact(db, work)
     assert [row.value for row in shared.scan(prefix)] == [b"1"]
@@ -51,7 +54,7 @@ async def test_explicit_writes_outlast_a_failure(connect: Any, shared: fulcrum.K
         with fulcrum.outside_transaction():
             await done(db.keyspace(shared.name).increment(prefix))
             await transact(db, add)
-        await transact(db, add)
+        await transact(t, add)
         raise KeyError
 
     with pytest.raises(KeyError):
@@ -103,11 +106,85 @@ async def test_a_task_of_an_ended_attempt_waits_for_the_outer_call(
             raise KeyError
 
     await asyncio.gather(db.transact(work), return_exceptions=True)
-    joined, plain = await tasks[0]
-    assert "would escape" in str(joined) and "outside_transaction" in str(plain)
+    assert ["outside_transaction" in str(error) for error in await tasks[0]] == [True, True]
     returned.set()
     await tasks[1]
     assert (await keys.get(prefix + "count")).value == b"2"
+
+
+@pytest.mark.parametrize("interruption", ["signal", "finalizer"])
+def test_code_that_interrupts_a_transaction_commits_or_fails(
+    fulcrum_db: fulcrum.Client, shared: fulcrum.Keyspace, prefix: str, interruption: str
+) -> None:
+    outcomes = []
+
+    @fulcrum_db.transactional
+    def sign_off(t: fulcrum.Transaction, name: str) -> None:
+        t.put(shared, prefix + name, name)
+
+    def handle(*_: object) -> None:
+        for write in (lambda: sign_off("nested")), (lambda: shared.put(prefix + "plain", "plain")):
+            try:
+                write()
+                outcomes.append("returned")
+            except InvalidError as error:
+                outcomes.append(error.code)
+        with fulcrum.outside_transaction():
+            sign_off("alone")
+
+    def work(t: fulcrum.Transaction) -> None:
+        sign_off(t, "joined")
+        if interruption == "signal":
+            signal.raise_signal(signal.SIGUSR1)
+        else:
+            weakref.finalize(set(), handle)
+        raise KeyError
+
+    previous = signal.signal(signal.SIGUSR1, handle)
+    try:
+        pytest.raises(KeyError, fulcrum_db.transact, work)
+    finally:
+        signal.signal(signal.SIGUSR1, previous)
+    assert outcomes == ["INVALID", "INVALID"]
+    assert [row.value for row in shared.scan(prefix)] == [b"alone"]
+
+
+@pytest.mark.parametrize("by_page", [False, True])
+async def test_an_abandoned_scan_covers_only_the_rows_that_it_has_returned(
+    connect: Any, flavour: str, shared: fulcrum.Keyspace, prefix: str, by_page: bool
+) -> None:
+    db = await connect()
+    shared.put_many({prefix + "a": "", prefix + "c": ""})
+    last, unread = ("c", "d") if by_page else ("a", "c")
+    attempts = []
+
+    async def write_after_scan(t: Any, key: str) -> None:
+        attempts.append(t.attempt)
+        scan = db.keyspace(shared.name).scan(prefix)
+        items = scan.pages() if by_page else scan
+        await done(next(iter(items)) if flavour == "sync" else anext(aiter(items)))
+        t.put(shared, prefix + key, "written")
+
+    with pytest.raises(InvalidError, match=r"in 'shared'.*t\.get\(keyspace, key\).*outside_transaction"):
+        await transact(db, lambda t: write_after_scan(t, last))
+    assert attempts == [1]
+    await transact(db, lambda t: write_after_scan(t, unread))
+    assert [row.key for row in shared.scan(prefix) if row.value] == [(prefix + unread).encode()]
+
+
+async def test_siblings_in_an_inner_call_count_as_a_read(connect: Any, shared: fulcrum.Keyspace, prefix: str) -> None:
+    db = await connect()
+
+    async def read(_: Any) -> None:
+        await done(db.keyspace(shared.name).with_session(None).siblings(prefix))
+
+    async def work(t: Any) -> None:
+        await transact(t, read)
+        t.put(shared, prefix, "")
+
+    with pytest.raises(InvalidError, match="read it only outside"):
+        await transact(db, work)
+    assert shared.get(prefix) is None
 
 
 def write_in_worker(key: str) -> None:

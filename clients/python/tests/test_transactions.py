@@ -1,6 +1,5 @@
 import asyncio
 import contextlib
-import contextvars
 import time
 from concurrent.futures import ThreadPoolExecutor, wait
 from typing import Any
@@ -23,18 +22,18 @@ async def test_an_inner_call_commits_with_the_outer_one(connect: Any, shared: fu
 
     async def buy(t: Any) -> None:
         await done(t.get(shared, prefix + "stock"))
-        await transact(db, charge)
+        await transact(t, charge)
         if t.attempt == 1:
             with fulcrum.outside_transaction():
                 shared.increment(prefix + "stock")
 
     async def fail(t: Any) -> None:
-        await transact(db, charge)
+        await transact(t, charge)
         raise KeyError
 
     async def ignore_failure(t: Any) -> None:
         with contextlib.suppress(KeyError):
-            await transact(db, fail)
+            await transact(t, fail)
 
     await transact(db, buy)
     with pytest.raises(KeyError):
@@ -46,14 +45,19 @@ async def test_an_inner_call_commits_with_the_outer_one(connect: Any, shared: fu
 
 @pytest.mark.parametrize("flavour", ["asyncio"])
 async def test_concurrent_inner_calls_lose_no_update(connect: Any, shared: fulcrum.Keyspace, prefix: str) -> None:
-    db = await connect()
+    db: fulcrum.aio.Client = await connect()
 
-    async def add(t: Any) -> None:
+    @db.transactional
+    async def add(t: fulcrum.aio.Transaction) -> None:
         before = count(await t.get(shared, prefix))
         await asyncio.sleep(0.01)
         t.put(shared, prefix, str(before + 1))
 
-    await db.transact(lambda _: asyncio.gather(db.transact(add), db.transact(add)))
+    @db.transactional
+    async def add_twice(t: fulcrum.aio.Transaction) -> None:
+        await asyncio.gather(add(t), add(t))
+
+    await db.transact(lambda t: add_twice(t))
     assert count(shared.get(prefix)) == 2
 
 
@@ -93,12 +97,12 @@ def test_inner_calls_in_threads_lose_no_update(
         time.sleep(0.05)
         t.put(shared, prefix, str(before + 1))
 
-    def add_twice(_: fulcrum.Transaction) -> None:
-        contexts = [contextvars.copy_context(), contextvars.copy_context()]
+    @fulcrum_db.transactional
+    def add_twice(t: fulcrum.Transaction) -> None:
         with ThreadPoolExecutor(2) as pool:
-            list(pool.map(lambda context: context.run(add), contexts))
+            list(pool.map(lambda _: add(t), range(2)))
 
-    fulcrum_db.transact(add_twice)
+    fulcrum_db.transact(lambda t: add_twice(t))
     assert count(shared.get(prefix)) == 2
 
 

@@ -299,7 +299,8 @@ async def test_the_decorator_works_on_methods(connect: Any, flavour: str, shared
     account.add_to_class = classmethod(account.add)
     for result in account().add(1), account.add(account(), amount=2), account.add_to_class(4):
         await done(result)
-    assert shared.get(prefix).value == b"7" and list(inspect.signature(account().add).parameters) == ["amount"]
+    await transact(db, lambda t: done(account().add(t, 8)))
+    assert shared.get(prefix).value == b"15" and list(inspect.signature(account().add).parameters) == ["amount"]
 
 
 async def test_wrong_arguments_are_rejected_before_anything_is_sent(connect: Any, flavour: str) -> None:

@@ -13,7 +13,7 @@ from fulcrum._history import History
 from fulcrum._keys import shown
 from fulcrum._results import Batch, Entry, HeldLock, Row, Written, held_lock_of, values_of
 from fulcrum._runtime import Closing, now, on_loop, sleep
-from fulcrum._scope import check_outside_transaction
+from fulcrum._scope import check_outside_transaction, current_scope
 from fulcrum._session import Session
 from fulcrum._wire import BatchOptions, Method, R, ReadOptions, ScanOptions, WriteOptions
 from fulcrum.errors import (
@@ -92,6 +92,8 @@ class Access:
 
     async def get(self, key: bytes, options: ReadOptions, deadline: float, *, at_primary: bool = False) -> Entry[Any]:
         request = kv.GetRequest(keyspace=self.name, key=key, options=self.read_options(options))
+        if scope := current_scope():
+            scope.plain_reads.keys.add((self.name, key))
         if at_primary:
             request.options.ClearField("session")
         response = await self.core.call(wire.GET, request, Retries(deadline, None, self.session, History()))
@@ -109,6 +111,8 @@ class Access:
 
     async def get_many(self, keys: list[bytes], options: BatchOptions, deadline: float) -> Batch[Row[Any]]:
         """Reads keys in as many requests as they need. The first `moment` keeps all later ones whole with it."""
+        if scope := current_scope():
+            scope.plain_reads.keys.update((self.name, key) for key in keys)
         parts = [range(len(keys))[part] for part in wire.batches(list(map(len, keys)))]
         pending: deque[Sequence[int]] = deque(parts)
         rows: dict[int, Row[Any]] = {}

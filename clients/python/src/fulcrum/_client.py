@@ -1,8 +1,6 @@
 """The client. `_sync` derives the synchronous client from it."""
 
 import asyncio
-import functools
-import inspect
 from collections.abc import Awaitable, Callable, Generator, Sequence
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
 
@@ -15,6 +13,7 @@ from fulcrum._runtime import Opening, Pending
 from fulcrum._settings import Credentials, File, Tls, addresses_of
 from fulcrum._snapshot import Snapshot, begin
 from fulcrum._transaction import Handle, Transaction, has_committed, look_up, transact
+from fulcrum._transactional import Transactional, TransactionalMethod, wrap_transactional
 from fulcrum._wire import Seconds
 from fulcrum.errors import FulcrumError, InvalidError, UnknownOutcomeError
 from fulcrum.v1 import admin_pb2 as admin
@@ -94,9 +93,9 @@ class Client:
     async def transact(self, function: Callable[[Transaction], Awaitable[T]], *, timeout: Seconds = None) -> T:
         """Runs `function` in a strictly serializable transaction, and returns its result after the commit.
 
-        After a conflict, the function runs again, so it should have no other effects. Inside another transaction of
-        this client, the call joins that one, which commits both or neither. Other writes inside `function` raise
-        `InvalidError`, except in `fulcrum.outside_transaction`.
+        After a conflict, the function runs again, so it should have no other effects. It must read and write through
+        its argument. Other writes and transactions inside `function` raise `InvalidError`. So does the commit if it
+        writes a key that `function` has read only through a handle. `fulcrum.outside_transaction` allows all three.
 
         Raises the exceptions of `function`, `ConditionFailedError` and `LeaseLostError`. Nothing is applied then.
         After the timeout, raises `TransactionAbortedError`, `UnavailableError` or `UnknownOutcomeError`.
@@ -104,23 +103,24 @@ class Client:
         return await transact(self._core, function, timeout)
 
     @overload
-    def transactional(
+    def transactional(  # type: ignore[overload-overlap]
         self, function: Callable[Concatenate[Transaction, P], Awaitable[T]]
-    ) -> Callable[P, Pending[T]]: ...
+    ) -> Transactional[Transaction, P, Pending[T]]: ...
     @overload
     def transactional(
         self, function: Callable[Concatenate[S, Transaction, P], Awaitable[T]]
-    ) -> Callable[Concatenate[S, P], Pending[T]]: ...
-    def transactional(self, function: Callable[..., Any]) -> Callable[..., Any]:
+    ) -> TransactionalMethod[Transaction, P, Pending[T]]: ...
+    def transactional(self, function: Callable[..., Any]) -> Any:
         """Decorates a function whose first parameter is the transaction. In a method, it follows `self` or `cls`.
 
-        Each call runs the function with `transact`, and raises its errors.
+        A call without that argument runs the function with `transact`, and raises its errors. A call with it joins
+        that transaction, like `Transaction.transact`.
         """
 
         async def call(*args: Any, **kwargs: Any) -> Any:
-            return await self.transact(lambda t: function(*args[:place], t, *args[place:], **kwargs))
+            return await start(args, kwargs)
 
-        place = wrap_transactional(call, function)
+        start = wrap_transactional(call, function, self, Transaction)
         return call
 
     async def outcome(self, error: UnknownOutcomeError) -> bool | None:
@@ -160,21 +160,6 @@ class Client:
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
-
-
-def wrap_transactional(wrapper: Any, function: Callable[..., Any]) -> int:
-    """Gives `wrapper` the signature of `function` without the transaction. Returns the index of that parameter."""
-    signature = inspect.signature(function)
-    parameters = list(signature.parameters.values())
-    place = 1 if parameters and parameters[0].name in ("self", "cls") else 0
-    if len(parameters) <= place:
-        raise TypeError("a transactional function needs a parameter for the transaction: (t, ...) or (self, t, ...)")
-
-    functools.update_wrapper(wrapper, function)
-    if parameters[place].kind is not inspect.Parameter.VAR_POSITIONAL:
-        del parameters[place]
-    wrapper.__signature__ = signature.replace(parameters=parameters)
-    return place
 
 
 def connect(

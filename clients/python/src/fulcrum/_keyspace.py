@@ -14,7 +14,8 @@ from fulcrum._keys import OMITTED, Key, encode_key, encode_keys
 from fulcrum._lease import DEFAULT_TTL, Claim, Lease, Lock, acquire, holder_name, limit_if_nested, try_acquire
 from fulcrum._results import Batch, Counter, Deleted, Entry, HeldLock, Row, Written, held_lock_of, receipt_of, rows_of
 from fulcrum._runtime import Opening, Pending, deferred, now
-from fulcrum._scope import check_outside_transaction
+from fulcrum._scanned import Span, span_of, through
+from fulcrum._scope import check_outside_transaction, current_scope
 from fulcrum._session import Session
 from fulcrum._transaction import rewrite_in_transaction
 from fulcrum._watch import STALL_TIMEOUT, Watch
@@ -309,7 +310,9 @@ class Keyspace[V = bytes]:
 
     async def count(self, prefix: Key = b"", **options: Unpack[ScanOptions]) -> int:
         """Counts the keys that `scan` would yield. Raises the errors of `scan`."""
-        return sum([page.count async for page in self._access.scan(encode_key(prefix), options, count_only=True)])
+        encoded = encode_key(prefix)
+        Coverage(self.name, encoded, options).note_all()
+        return sum([page.count async for page in self._access.scan(encoded, options, count_only=True)])
 
     async def delete_prefix(self, prefix: Key, *, timeout: Seconds = None) -> Deleted:
         """Deletes all keys with a prefix. It works like `delete_range`, and raises its errors."""
@@ -489,9 +492,48 @@ class Scan[V = bytes]:
         self._options = options
 
     def __aiter__(self) -> AsyncGenerator[Row[V]]:
-        return (row async for page in self.pages() for row in page)
+        coverage = self._coverage()
+        return (row async for page in self._pages(coverage) for row in coverage.rows(page))
 
     async def pages(self) -> AsyncGenerator[Batch[Row[V]]]:
         """Yields lists of rows with their receipts. A page can be empty. Raises the errors of `Keyspace.scan`."""
+        coverage = self._coverage()
+        async for page in self._pages(coverage):
+            if page:
+                coverage.note_through(page[-1])
+            yield page
+
+    def _coverage(self) -> Coverage:
+        return Coverage(self._access.name, self._prefix, self._options)
+
+    async def _pages(self, coverage: Coverage) -> AsyncGenerator[Batch[Row[V]]]:
+        count = 0
         async for page in self._access.scan(self._prefix, self._options):
+            count += len(page.rows)
             yield Batch(rows_of(page, self._access.codec), page.receipts)
+        if count != self._options.get("limit"):
+            coverage.note_all()
+
+
+class Coverage:
+    """Tells an enclosing transaction how much of its range one iteration of a scan has returned."""
+
+    def __init__(self, keyspace: str, prefix: bytes, options: ScanOptions) -> None:
+        self._keyspace = keyspace
+        start, end, self._reverse, _ = wire.bounds(prefix, options)
+        self._span = span_of(prefix, start, end)
+
+    def rows[V](self, page: list[Row[V]]) -> Iterable[Row[V]]:
+        """Notes each row when the application takes it, because it may not take the next one."""
+        return map(self.note_through, page) if current_scope() else page
+
+    def note_through[V](self, row: Row[V]) -> Row[V]:
+        self._note(through(self._span, row.key, self._reverse))
+        return row
+
+    def note_all(self) -> None:
+        self._note(self._span)
+
+    def _note(self, span: Span) -> None:
+        if scope := current_scope():
+            scope.plain_reads.ranges[self] = self._keyspace, span

@@ -17,6 +17,17 @@ def contains(span: Span, key: bytes) -> bool:
     return span[0] <= key < span[1]
 
 
+def span_of(prefix: bytes, start: bytes, end: bytes) -> Span:
+    stem = prefix.rstrip(b"\xff")
+    after_prefix = stem[:-1] + bytes([stem[-1] + 1]) if stem else NO_END
+    return _overlap((prefix, after_prefix), (start, end or NO_END))
+
+
+def through(span: Span, last: bytes, reverse: bool) -> Span:
+    """The part of a range that a scan has covered when it returns the key `last`."""
+    return (last, span[1]) if reverse else (span[0], last + b"\0")
+
+
 class ScannedRows:
     """The stored rows of one keyspace."""
 
@@ -25,6 +36,9 @@ class ScannedRows:
         self.unread: list[Span] = [(b"", NO_END)]
         """The keys that no scan has covered, in ascending order."""
 
+    def cover(self, key: bytes) -> bool:
+        return not any(contains(part, key) for part in self.unread)
+
 
 class RangeScan:
     """Reads the unread parts of one range, in its direction."""
@@ -32,9 +46,7 @@ class RangeScan:
     def __init__(self, scanned: ScannedRows, read: txn.RangeRead) -> None:
         self.scanned = scanned
         self.read = read
-        stem = read.prefix.rstrip(b"\xff")
-        after_prefix = stem[:-1] + bytes([stem[-1] + 1]) if stem else NO_END
-        self.span = _overlap((read.prefix, after_prefix), (read.start, read.end or NO_END))
+        self.span = span_of(read.prefix, read.start, read.end)
 
         # Unusual bounds always reach the servers, which can reject them.
         is_usual = all(bound.startswith(read.prefix) for bound in (read.start, read.end) if bound)
@@ -63,10 +75,8 @@ class RangeScan:
 
     def add(self, part: Span, limit: int, found: txn.RangeRows) -> None:
         """Records the response to `request`. A full page covers the part only up to its last key."""
-        start, end = part
-        if limit and len(found.rows) == limit:
-            last = found.rows[-1].key
-            start, end = (last, end) if self.read.reverse else (start, last + b"\0")
+        is_full = limit and len(found.rows) == limit
+        start, end = through(part, found.rows[-1].key, self.read.reverse) if is_full else part
 
         for row in found.rows:
             self.scanned.rows.setdefault(row.key, row)

@@ -1,29 +1,29 @@
-"""Which transaction's function the current code runs in. Tasks, timers and forked children inherit that knowledge.
+"""Which transaction's function the current code runs in.
 
-| the code comes from | a transaction of the same client | any other write |
-| --- | --- | --- |
-| a running attempt | joins it | fails |
-| an ended attempt, while the outer call runs | fails | fails |
-| an outer call that has returned, or another process | commits alone | is applied |
+Tasks, timers, signal handlers, finalizers and forked children inherit that knowledge, and cannot be told from the
+function itself. A call therefore joins a transaction only if it receives it as an argument.
+
+| the code comes from | a write or transaction without `t` |
+| --- | --- |
+| any attempt of a call that still runs | fails |
+| a call that has returned, or another process | is applied |
 """
 
 import asyncio
 import contextlib
 import contextvars
 import os
-import threading
 from collections.abc import Iterator
+from dataclasses import dataclass, field
 
-from fulcrum._core import Core
+from fulcrum._scanned import Span, contains
 from fulcrum.errors import InvalidError
-lazy from fulcrum._transaction import Transaction
 
-# Innermost first.
-_scopes: contextvars.ContextVar[tuple[Scope, ...]] = contextvars.ContextVar("scopes", default=())
+_scope: contextvars.ContextVar[Scope | None] = contextvars.ContextVar("scope", default=None)
 
 
 class OuterCall:
-    """A call of `transact` that has joined no other. All its attempts share this object."""
+    """A call of `Client.transact`. All its attempts share this object."""
 
     def __init__(self) -> None:
         self.pid = os.getpid()
@@ -34,71 +34,69 @@ class OuterCall:
         return not self.has_returned and self.pid == os.getpid()
 
 
+class PlainReads:
+    """What the function of one attempt has read outside its transaction. The commit does not check these reads."""
+
+    def __init__(self) -> None:
+        self.keys: set[tuple[str, bytes]] = set()
+        self.ranges: dict[object, tuple[str, Span]] = {}
+        """The keyspace of each scan, and the keys that it has covered so far."""
+
+    def cover(self, keyspace: str, key: bytes) -> bool:
+        # The read of another thread can still arrive.
+        ranges = self.ranges.copy().values()
+        return (keyspace, key) in self.keys or any(name == keyspace and contains(span, key) for name, span in ranges)
+
+
+@dataclass
 class Scope:
     """A run of a transaction's function, or of an inner function that has joined it."""
 
-    def __init__(self, transaction: Transaction) -> None:
-        self.transaction = transaction
-        # Inner calls run one at a time. Two that read and write one key would otherwise lose an update.
-        self.inner_call = asyncio.Lock()
-        self.inner_sync_call = threading.Lock()
-
-    @staticmethod
-    def current(core: Core) -> Scope | None:
-        return next((scope for scope in _enclosing() if scope.transaction._core is core), None)
-
-    def entered(self) -> contextlib.AbstractContextManager[None]:
-        return _within((self, *_enclosing()))
-
-    @contextlib.contextmanager
-    def joined(self) -> Iterator[Transaction]:
-        """Surrounds an inner call."""
-        transaction = self.transaction
-        writes_before = transaction._write_count
-        # The count comes before the check, so that a commit in another thread cannot miss this call.
-        transaction._incomplete_calls += 1
-        try:
-            if transaction._has_ended:
-                reason = "the call comes from an ended attempt of a running transaction, and would escape it"
-                advice = "wait for it inside the function, or use `with fulcrum.outside_transaction()`"
-                raise InvalidError(f"{reason}; nothing was applied; {advice}")
-            yield transaction
-        except BaseException:
-            if transaction._write_count == writes_before:
-                transaction._incomplete_calls -= 1
-            raise
-        transaction._incomplete_calls -= 1
+    call: OuterCall
+    plain_reads: PlainReads
+    inner_call: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Inner calls run one at a time. Two that read and write one key would otherwise lose an update."""
 
 
-def _enclosing() -> list[Scope]:
-    return [scope for scope in _scopes.get() if scope.transaction._outer_call.is_running()]
+def current_scope() -> Scope | None:
+    scope = _scope.get()
+    return scope if scope and scope.call.is_running() else None
 
 
 @contextlib.contextmanager
-def _within(scopes: tuple[Scope, ...]) -> Iterator[None]:
-    token = _scopes.set(scopes)
+def within(scope: Scope | None) -> Iterator[None]:
+    token = _scope.set(scope)
     try:
         yield
     finally:
         # The garbage collector closes an abandoned coroutine in another context.
         with contextlib.suppress(ValueError):
-            _scopes.reset(token)
+            _scope.reset(token)
 
 
 @contextlib.contextmanager
 def outside_transaction() -> Iterator[None]:
-    """Lets a `with` block write from inside a transaction's function, without being a part of that transaction.
+    """Lets a `with` block inside a transaction's function read and write, without being a part of that transaction.
 
     Its writes and transactions are applied at once. They are applied again in each attempt, and stay if the transaction
-    fails. The same holds for the tasks that the block starts. Raises nothing.
+    fails. The commit does not check its reads. The same holds for the tasks that the block starts. Raises nothing.
     """
-    with _within(()):
+    with within(None):
         yield
 
 
 def check_outside_transaction() -> None:
     """Rejects a write that each attempt of an enclosing transaction would repeat."""
-    if _scopes.get() and _enclosing():
+    if current_scope():
         reason = "a transaction's function writes outside its transaction, so each attempt would repeat the write"
         advice = "write through `t`, as in `t.put(keyspace, key, value)`, or use `with fulcrum.outside_transaction()`"
         raise InvalidError(f"{reason}; nothing was applied; {advice}")
+
+
+def check_not_nested() -> None:
+    if current_scope():
+        raise InvalidError(
+            "a transaction begins while the function of another one runs; nothing was applied; to join that one, pass"
+            " `t` as the first argument or call `t.transact(function)`; to commit alone, as a signal handler or"
+            " finalizer must, use `with fulcrum.outside_transaction()`"
+        )

@@ -6,19 +6,20 @@ database. Calls whose type depends on the codec have their own signature, which 
 
 import functools
 import inspect
-from collections.abc import Callable, Iterable, Iterator, Mapping
+import threading
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar, Unpack, overload
 
 from fulcrum import aio
-from fulcrum._client import wrap_transactional
 from fulcrum._codecs import BYTES, Codec, M, V
 from fulcrum._keys import OMITTED, Key
 from fulcrum._keyspace import DeleteKey, K
 from fulcrum._results import Batch, Change, Entry, HeldLock, Row, Written
 from fulcrum._runtime import Pending, now
-from fulcrum._scope import Scope
+from fulcrum._scope import within
 from fulcrum._threads import in_caller, run, run_eagerly
 from fulcrum._transaction import Handle
+from fulcrum._transactional import Transactional, TransactionalMethod, wrap_transactional
 from fulcrum._wire import (
     BatchOptions,
     Data,
@@ -76,15 +77,18 @@ class Scan[V = bytes](_Wrapper):
         self._inner = inner
 
     def __iter__(self) -> Iterator[Row[V]]:
-        return (row for page in self.pages() for row in page)
+        coverage = self._inner._coverage()
+        return (row for page in _iterate(self._inner._pages(coverage)) for row in coverage.rows(page))
 
     def pages(self) -> Iterator[Batch[Row[V]]]:
-        pages = self._inner.pages()
+        return _iterate(self._inner.pages())
 
-        async def advance() -> Batch[Row[V]] | None:
-            return await anext(pages, None)
 
-        return iter(lambda: run_eagerly(advance()), None)
+def _iterate[T](pages: AsyncIterator[T]) -> Iterator[T]:
+    async def advance() -> T | None:
+        return await anext(pages, None)
+
+    return iter(lambda: run_eagerly(advance()), None)
 
 
 class Watch[V = bytes](_Wrapper):
@@ -297,6 +301,12 @@ class Transaction(_Wrapper):
         """The number of this attempt, from 1."""
         self.receipts = inner.receipts
         """The receipts of the commit, after it has succeeded."""
+        # Each function receives its own wrapper, so the threads that it starts do not wait for the function itself.
+        self._inner_call = threading.RLock()
+
+    def transact(self, function: Callable[[Transaction], T]) -> T:
+        with self._inner._inner_call(), self._inner_call:
+            return _call(function, self._inner)
 
     def get(self, keyspace: Handle[V] | str, key: Key) -> Row[V] | None:
         return run_eagerly(self._inner.get(keyspace, key))
@@ -329,6 +339,15 @@ class Transaction(_Wrapper):
     increment = _plain(aio.Transaction.increment)
     require = _plain(aio.Transaction.require)
     fence = _plain(aio.Transaction.fence)
+
+
+def _call[T](function: Callable[[Transaction], T], t: aio.Transaction) -> T:
+    with within(t._scope):
+        result = function(Transaction(t))
+    if inspect.iscoroutine(result) or inspect.isgenerator(result):
+        result.close()
+        raise TypeError("the function must be neither async nor a generator; see fulcrum.aio")
+    return result
 
 
 class Snapshot(_Wrapper):
@@ -386,30 +405,24 @@ class Client(_Wrapper):
     snapshot = _derive(aio.Client.snapshot, lambda opening: Snapshot(run(opening.start(), aio.Snapshot.close)))
 
     def transact(self, function: Callable[[Transaction], T], *, timeout: Seconds = None) -> T:
-        def attempt(t: aio.Transaction) -> T:
-            with Scope(t).entered():
-                result = function(Transaction(t))
-            if inspect.iscoroutine(result) or inspect.isgenerator(result):
-                result.close()
-                raise TypeError("the function must be neither async nor a generator; see fulcrum.aio")
-            return result
+        def attempt(t: aio.Transaction) -> Pending[T]:
+            return in_caller(lambda: _call(function, t))
 
-        if outer := Scope.current(self._inner._core):
-            with outer.joined() as t, outer.inner_sync_call:
-                return attempt(t)
-        return run_eagerly(self._inner.transact(lambda t: in_caller(attempt, t), timeout=timeout))
+        return run_eagerly(self._inner.transact(attempt, timeout=timeout))
 
     @overload
-    def transactional(self, function: Callable[Concatenate[Transaction, P], T]) -> Callable[P, T]: ...
+    def transactional(  # type: ignore[overload-overlap]
+        self, function: Callable[Concatenate[Transaction, P], T]
+    ) -> Transactional[Transaction, P, T]: ...
     @overload
     def transactional(
         self, function: Callable[Concatenate[U, Transaction, P], T]
-    ) -> Callable[Concatenate[U, P], T]: ...
-    def transactional(self, function: Callable[..., Any]) -> Callable[..., Any]:
+    ) -> TransactionalMethod[Transaction, P, T]: ...
+    def transactional(self, function: Callable[..., Any]) -> Any:
         def call(*args: Any, **kwargs: Any) -> Any:
-            return self.transact(lambda t: function(*args[:place], t, *args[place:], **kwargs))
+            return start(args, kwargs)
 
-        place = wrap_transactional(call, function)
+        start = wrap_transactional(call, function, self, Transaction)
         return call
 
     def close(self) -> None:

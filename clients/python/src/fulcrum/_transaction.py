@@ -6,7 +6,7 @@ import inspect
 import itertools
 import os
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Any, Concatenate, Protocol, TypeVar, Unpack, overload
 
 from fulcrum import _wire as wire
@@ -20,7 +20,7 @@ from fulcrum._reader import Place, Reader
 from fulcrum._results import Receipt, Row, Written, receipt_of
 from fulcrum._runtime import Pending, deferred, now, sleep
 from fulcrum._scanned import RangeScan, ScannedRows, Span, contains
-from fulcrum._scope import OuterCall, Scope, check_outside_transaction
+from fulcrum._scope import OuterCall, PlainReads, Scope, check_not_nested, current_scope, within
 from fulcrum._session import Session
 from fulcrum._wire import Condition, Data, Seconds
 from fulcrum.errors import FulcrumError, InvalidError, LeaseLostError, TransactionAbortedError, UnknownOutcomeError
@@ -79,7 +79,7 @@ class Transaction:
         """The receipts of the commit, after it has succeeded."""
 
         self._core = core
-        self._outer_call = call
+        self._scope = Scope(call, PlainReads())
         self._request = request
         self._deadline = deadline
         self._begun = now()
@@ -270,11 +270,35 @@ class Transaction:
         keyspace, name = self._place(lock.keyspace, lock.key)
         self._request.fences.add(keyspace=keyspace, name=name, token=lock.token)
 
-    def _place(self, keyspace: Handle[Any] | str, key: Key) -> Place:
-        if self._has_ended:
-            raise InvalidError("the transaction has ended; nothing was applied; use it only inside its function")
-        self._check_process()
+    async def transact(self, function: Callable[[Transaction], Awaitable[T]]) -> T:
+        """Runs `function` as a part of this transaction, and returns its result. Concurrent calls run one at a time.
 
+        Raises the exceptions of `function`. If it has written before one, the transaction cannot commit any more.
+        """
+        caller = current_scope()
+        if not (caller and caller.plain_reads is self._scope.plain_reads):
+            caller = self._scope
+        with self._inner_call():
+            async with caller.inner_call:
+                return await function(self)
+
+    @contextlib.contextmanager
+    def _inner_call(self) -> Iterator[None]:
+        writes_before = self._write_count
+        # The count comes before the check, so that a commit in another thread cannot miss this call.
+        self._incomplete_calls += 1
+        try:
+            self._check_running()
+            with within(Scope(self._scope.call, self._scope.plain_reads)):
+                yield
+        except BaseException:
+            if self._write_count == writes_before:
+                self._incomplete_calls -= 1
+            raise
+        self._incomplete_calls -= 1
+
+    def _place(self, keyspace: Handle[Any] | str, key: Key) -> Place:
+        self._check_running()
         if isinstance(keyspace, str):
             name = keyspace
         elif hasattr(keyspace, "_access"):
@@ -285,8 +309,13 @@ class Transaction:
         self._reader.sessions[name].add(self._core.sessions[name])
         return name, encode_key(key)
 
+    def _check_running(self) -> None:
+        if self._has_ended:
+            raise InvalidError("the transaction has ended; nothing was applied; use it only inside its function")
+        self._check_process()
+
     def _check_process(self) -> None:
-        if self._outer_call.pid != os.getpid():
+        if self._scope.call.pid != os.getpid():
             raise InvalidError("the transaction belongs to the parent process; nothing was applied; start a new one")
 
     def _written_sessions(self) -> list[Session]:
@@ -355,7 +384,7 @@ class Transaction:
 
     async def _run(self, function: Callable[[Transaction], Awaitable[T]], lookup_deadline: float) -> T:
         try:
-            with Scope(self).entered():
+            with within(self._scope):
                 result = await function(self)
             self._has_ended = True
             if self._incomplete_calls:
@@ -379,15 +408,26 @@ class Transaction:
         await self._commit(lookup_deadline)
         return result
 
+    def _check_plain_reads(self) -> None:
+        """Rejects a write that relies on an unchecked read, because it would overwrite concurrent changes."""
+        tested = {(condition.keyspace, condition.key) for condition in self._request.conditions}
+        for place, write in self._writes.items():
+            name, key = place
+            is_checked = place in self._reads or place in tested or write.increment.HasField("at_least")
+            if not is_checked and self._scope.plain_reads.cover(name, key) and not self._scanned[name].cover(key):
+                raise InvalidError(
+                    f"the transaction writes {shown(key)} in '{name}', but has read it only outside the transaction, so"
+                    " it could lose a concurrent write; nothing was applied; read it with `t.get(keyspace, key)` or"
+                    " `t.scan`, or with `fulcrum.outside_transaction()` if the write does not depend on it"
+                )
+
     async def _commit(self, lookup_deadline: float) -> txn.CommitResponse:
         request = self._request
         self._has_ended = True
         self._check_process()
         if self._failure:
             raise self._failure
-        # Only the transaction of another client can enclose this one.
-        if self._writes:
-            check_outside_transaction()
+        self._check_plain_reads()
 
         # A single read is consistent by itself.
         is_consistent = self._reader.is_snapshot or not (request.ranges or len(self._reads) > 1)
@@ -480,12 +520,8 @@ def _before_lookup(deadline: float) -> float:
 
 
 async def transact[T](core: Core, function: Callable[[Transaction], Awaitable[T]], timeout: float | None) -> T:
-    """Runs attempts of `function` until one commits. Inside another transaction of the client, it joins that one."""
-    if outer := Scope.current(core):
-        with outer.joined() as transaction, Scope(transaction).entered():
-            async with outer.inner_call:
-                return await function(transaction)
-
+    """Runs attempts of `function` until one commits."""
+    check_not_nested()
     call = OuterCall()
     try:
         return await _run_attempts(core, function, timeout, call)
@@ -539,8 +575,8 @@ async def rewrite_in_transaction(
 ) -> Written | None:
     """Continues an update as a transaction with the age of the call.
 
-    It joins no transaction of the application, and none joins it. After `None`, nothing was applied and compare-and-set
-    must continue: the keyspace has no transactions any more, or the attempts have used up the deadline or `AGE_MAX`.
+    After `None`, nothing was applied and compare-and-set must continue: the keyspace has no transactions any more, or
+    the attempts have used up the deadline or `AGE_MAX`.
     """
     core = keyspace._access.core
     first_id = (await core.client_id(deadline)).begin_transaction()
