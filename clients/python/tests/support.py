@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 import fulcrum
+from fulcrum._lease import write_lock
 
 
 def until(condition: Callable[[], object]) -> None:
@@ -32,7 +33,7 @@ async def break_lock(keyspace: str, key: fulcrum.Key) -> None:
     async with fulcrum.aio.connect(timeout=30) as db:
         access = db.keyspace(keyspace)._access
         held = await db.keyspace(keyspace).held_lock(key)
-        assert held and await access.write_lock(held.key, {"release": {"token": held.token}}, access.core.deadline())
+        assert held and await write_lock(access, held.key, {"release": {"token": held.token}}, access.core.deadline())
 
 
 async def done(result: Any) -> Any:

@@ -9,7 +9,7 @@ import pytest
 from support import Proxy, break_lock, done, fails_with, transact
 
 import fulcrum
-from fulcrum import _access, _client_id, _pipeline
+from fulcrum import _client_id, _lease, _pipeline
 from fulcrum.v1 import kv_pb2, types_pb2
 
 
@@ -242,14 +242,14 @@ async def test_a_lock_lives_while_it_is_renewed_and_is_lost_before_it_expires(
 async def test_a_cancelled_attempt_releases_the_lock_that_it_takes(
     runner: asyncio.Runner, shared: fulcrum.Keyspace, prefix: str, monkeypatch: Any
 ) -> None:
-    write_lock, applied = _access.Access.write_lock, asyncio.Queue[tuple[str, bool]]()
+    write_lock, applied = _lease.write_lock, asyncio.Queue[tuple[str, bool]]()
 
     async def record(access: Any, name: bytes, action: Any, deadline: float) -> int:
         version = await write_lock(access, name, action, deadline)
         applied.put_nowait((next(iter(action)), bool(version)))
         return version
 
-    monkeypatch.setattr(_access.Access, "write_lock", record)
+    monkeypatch.setattr(_lease, "write_lock", record)
     async with fulcrum.aio.connect(timeout=30) as db:
         attempt = asyncio.create_task(db.keyspace(shared.name).try_lock(prefix, ttl=600))
         asyncio.get_running_loop().call_soon(attempt.cancel)

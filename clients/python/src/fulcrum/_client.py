@@ -2,25 +2,22 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Generator, Sequence
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
+from typing import Any, Concatenate, Self, overload
 
 from fulcrum import _wire as wire
-from fulcrum._access import Access
+from fulcrum._access import Access, Handle
 from fulcrum._codecs import BYTES, Codec, M, V, codec_of
 from fulcrum._core import Core, Retries
 from fulcrum._keyspace import Keyspace
 from fulcrum._runtime import Opening, Pending
+from fulcrum._scope import OuterCall
 from fulcrum._settings import Credentials, File, Tls, addresses_of
 from fulcrum._snapshot import Snapshot, begin
-from fulcrum._transaction import Handle, Transaction, has_committed, look_up, transact
+from fulcrum._transaction import Transaction, has_committed, look_up, run_attempts
 from fulcrum._transactional import Transactional, TransactionalMethod, wrap_transactional
 from fulcrum._wire import Seconds
 from fulcrum.errors import FulcrumError, InvalidError, UnknownOutcomeError
 from fulcrum.v1 import admin_pb2 as admin
-
-P = ParamSpec("P")
-S = TypeVar("S")
-T = TypeVar("T")
 
 
 class Client:
@@ -90,7 +87,7 @@ class Client:
         request = admin.DropKeyspaceRequest(name=self.keyspace(name).name)
         await self._core.call(wire.DROP_KEYSPACE, request, Retries(self._core.deadline(), may_repeat=False))
 
-    async def transact(self, function: Callable[[Transaction], Awaitable[T]], *, timeout: Seconds = None) -> T:
+    async def transact[T](self, function: Callable[[Transaction], Awaitable[T]], *, timeout: Seconds = None) -> T:
         """Runs `function` in a strictly serializable transaction, and returns its result after the commit.
 
         After a conflict, the function runs again, so it should have no other effects. It must read and write through
@@ -100,14 +97,15 @@ class Client:
         Raises the exceptions of `function`, `ConditionFailedError` and `LeaseLostError`. Nothing is applied then.
         After the timeout, raises `TransactionAbortedError`, `UnavailableError` or `UnknownOutcomeError`.
         """
-        return await transact(self._core, function, timeout)
+        with OuterCall() as call:
+            return await run_attempts(self._core, function, timeout, call)
 
     @overload
-    def transactional(  # type: ignore[overload-overlap]
+    def transactional[**P, T](  # type: ignore[overload-overlap]
         self, function: Callable[Concatenate[Transaction, P], Awaitable[T]]
     ) -> Transactional[Transaction, P, Pending[T]]: ...
     @overload
-    def transactional(
+    def transactional[S, **P, T](
         self, function: Callable[Concatenate[S, Transaction, P], Awaitable[T]]
     ) -> TransactionalMethod[Transaction, P, Pending[T]]: ...
     def transactional(self, function: Callable[..., Any]) -> Any:

@@ -6,27 +6,26 @@ import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final, TypeVar, Unpack, overload
 
-from fulcrum import _wire as wire, errors
-from fulcrum._access import READ_BEFORE_DELETE, Access, until_unchanged
+from fulcrum import _reads as reads, _wire as wire, errors
+from fulcrum._access import Access
 from fulcrum._codecs import Codec, M, V, codec_of
 from fulcrum._core import Retries
+from fulcrum._history import History
 from fulcrum._keys import OMITTED, Key, encode_key, encode_keys
-from fulcrum._lease import DEFAULT_TTL, Claim, Lease, Lock, acquire, holder_name, limit_if_nested, try_acquire
-from fulcrum._results import Batch, Counter, Deleted, Entry, HeldLock, Row, Written, held_lock_of, receipt_of, rows_of
+from fulcrum._lease import DEFAULT_TTL, Claim, Lease, Lock, acquire, get_lock, holder_name, limit_if_nested, try_acquire
+from fulcrum._results import Batch, Counter, Deleted, Entry, HeldLock, Row, Written, held_lock_of, receipt_of
 from fulcrum._runtime import Opening, Pending, deferred, now
-from fulcrum._scanned import Span, span_of, through
-from fulcrum._scope import check_outside_transaction, current_scope
+from fulcrum._scans import Cursor, Scan, stream_pages
+from fulcrum._scope import check_outside_transaction
 from fulcrum._session import Session
-from fulcrum._transaction import rewrite_in_transaction
+from fulcrum._snapshot import Snapshot
+from fulcrum._updates import Update, touch, until_unchanged
 from fulcrum._watch import STALL_TIMEOUT, Watch
 from fulcrum._wire import BatchOptions, Data, ReadOptions, ScanOptions, Seconds, WriteOptions, ttl_ms
+from fulcrum._writes import Replacement, replace, store, write_many, write_one
 from fulcrum.v1 import kv_pb2 as kv, types_pb2 as pb
-lazy from fulcrum._snapshot import Snapshot
 
 K = TypeVar("K", bound=Key)
-W = TypeVar("W")
-# An update continues as a transaction after this many lost attempts of compare-and-set.
-COMPARE_AND_SET_ATTEMPTS = 2
 
 
 class DeleteKey(enum.Enum):
@@ -53,7 +52,7 @@ class Keyspace[V = bytes]:
         self.codec: Codec[V] = access.codec
 
     @overload
-    def with_codec(self, codec: Codec[W]) -> Keyspace[W]: ...
+    def with_codec[W](self, codec: Codec[W]) -> Keyspace[W]: ...
     @overload
     def with_codec(self, codec: type[M]) -> Keyspace[M]: ...
     def with_codec(self, codec: Any) -> Keyspace[Any]:
@@ -82,7 +81,7 @@ class Keyspace[V = bytes]:
 
         Raises `ConflictError` if the key has siblings, and `UnavailableError` after the timeout.
         """
-        entry = await self._access.get(encode_key(key), options, self._core.deadline(options.get("timeout")))
+        entry = await reads.get(self._access, encode_key(key), options, self._core.deadline(options.get("timeout")))
         if not entry._values:
             return None
         entry._only()  # Raises if the key has siblings.
@@ -93,7 +92,7 @@ class Keyspace[V = bytes]:
 
         Raises `UnavailableError` after the timeout.
         """
-        return await self._access.get(encode_key(key), options, self._core.deadline(options.get("timeout")))
+        return await reads.get(self._access, encode_key(key), options, self._core.deadline(options.get("timeout")))
 
     @overload
     def put(
@@ -123,12 +122,9 @@ class Keyspace[V = bytes]:
         Raises `ConditionFailedError` if the condition does not hold. After the timeout, raises `UnavailableError`, or
         `UnknownOutcomeError` if the write may have been applied.
         """
-        request = self._put_request(key, value, ttl, keep_expiry)
-        return self._replace("Keyspace.put", request, options)
-
-    def _put_request(self, key: Key, value: V, ttl: Seconds, keep_expiry: bool) -> kv.PutRequest:
         data = self.codec.encode(value)
-        return kv.PutRequest(keyspace=self.name, key=encode_key(key), value=data, **wire.expiry(ttl, keep_expiry))
+        request = kv.PutRequest(keyspace=self.name, key=encode_key(key), value=data, **wire.expiry(ttl, keep_expiry))
+        return self._replace("Keyspace.put", request, options)
 
     def delete(self, key: Key, **options: Unpack[WriteOptions]) -> Pending[Written]:
         """Deletes a key. In a `leaderless` keyspace, it first reads the key from `read_quorum` replicas.
@@ -138,10 +134,21 @@ class Keyspace[V = bytes]:
         request = kv.DeleteRequest(keyspace=self.name, key=encode_key(key))
         return self._replace("Keyspace.delete", request, options)
 
-    def _replace(self, name: str, request: kv.PutRequest | kv.DeleteRequest, options: WriteOptions) -> Pending[Written]:
-        wire.encode_expected(options, self.codec.encode)
-        timeout = options.get("timeout")
-        return deferred(name, lambda: self._access.replace(request, options, self._core.deadline(timeout)))
+    def _replace(self, name: str, request: Replacement, options: WriteOptions) -> Pending[Written]:
+        wire.check_names(options, WriteOptions.__optional_keys__)
+        is_blind = wire.flag("blind", options.get("blind", False))
+        request.context = wire.opaque("context", options.get("context", b""))
+        if condition := wire.condition(options, self.codec.encode):
+            request.condition.CopyFrom(condition)
+        send = store if condition or is_blind or "context" in options else replace
+        return self._write(name, send, request, options.get("timeout"))
+
+    def _write[T](self, name: str, send: Callable[..., Pending[T]], request: object, timeout: Seconds) -> Pending[T]:
+        def start() -> Pending[T]:
+            check_outside_transaction()
+            return send(self._access, request, self._core.deadline(timeout), History())
+
+        return deferred(name, start)
 
     async def increment(
         self, key: Key, by: int = 1, *, ttl: Seconds = None, at_least: int | None = None, timeout: Seconds = None
@@ -153,7 +160,7 @@ class Keyspace[V = bytes]:
         """
         check_outside_transaction()
         request = kv.IncrementRequest(keyspace=self.name, key=encode_key(key), **wire.increment(by, ttl, at_least))
-        response = await self._access.write(wire.INCREMENT, request, self._core.deadline(timeout))
+        response = await write_one(self._access, wire.INCREMENT, request, self._core.deadline(timeout), History())
 
         counter = Counter(response.outcome.incremented.value)
         counter._receipt = response.receipt
@@ -169,7 +176,7 @@ class Keyspace[V = bytes]:
         encoded = encode_key(key)
         extension_ms = ttl_ms(wire.seconds("ttl", ttl))
         deadline = self._core.deadline(timeout)
-        return await until_unchanged(encoded, lambda: self._access.touch(encoded, extension_ms, deadline), deadline)
+        return await until_unchanged(encoded, lambda: touch(self._access, encoded, extension_ms, deadline), deadline)
 
     async def update(
         self,
@@ -211,30 +218,7 @@ class Keyspace[V = bytes]:
         encoded = encode_key(key)
         expiry = wire.expiry(ttl, keep_expiry=ttl is None)
         deadline = self._core.deadline(timeout)
-        begun = now()
-        lost = 0
-
-        async def write_of(row: Row[V]) -> pb.Write:
-            value = await change(row)
-            return pb.Write(delete={}) if value is None else pb.Write(put={"value": value, **expiry})
-
-        async def attempt() -> Written:
-            nonlocal lost
-            entry = await self._access.get(encoded, {}, deadline)
-            value = await change(entry)
-            if value is None and _may_lack_values(entry._receipt):
-                entry = await self._access.get(encoded, READ_BEFORE_DELETE, deadline)
-                value = await change(entry)
-            try:
-                return await self._access.rewrite(entry, value, expiry, deadline)
-            except errors.ConditionFailedError:
-                lost += 1
-                escalates = entry._receipt.mode != pb.MODE_ASYNC and lost >= COMPARE_AND_SET_ATTEMPTS
-                if escalates and (written := await rewrite_in_transaction(self, encoded, write_of, begun, deadline)):
-                    return written
-                raise
-
-        return await until_unchanged(encoded, attempt, deadline)
+        return await until_unchanged(encoded, Update(self, encoded, change, expiry, deadline).attempt, deadline)
 
     def get_many(self, keys: Iterable[Key], **options: Unpack[BatchOptions]) -> Pending[Batch[Row[V] | None]]:
         """Reads a list of keys, and returns a row or `None` for each. At `linearizable`, the result is whole.
@@ -243,11 +227,7 @@ class Keyspace[V = bytes]:
         Raises `TypeError` for a string or tuple, which is one key. Raises `UnavailableError` after the timeout.
         """
         encoded = encode_keys(keys)
-        return deferred("Keyspace.get_many", lambda: self._get_many(encoded, options))
-
-    async def _get_many(self, keys: list[bytes], options: BatchOptions) -> Batch[Row[V] | None]:
-        rows = await self._access.get_many(keys, options, self._core.deadline(options.get("timeout")))
-        return Batch([row if row._values else None for row in rows], rows._receipts)
+        return deferred("Keyspace.get_many", lambda: reads.find_many(self._access, encoded, options))
 
     @overload
     def put_many(
@@ -271,10 +251,6 @@ class Keyspace[V = bytes]:
 
         Raises `BatchError` if some writes fail, and the errors of `put`.
         """
-        request = self._puts_request(values, ttl, keep_expiry)
-        return deferred("Keyspace.put_many", lambda: self._access.write_many(request, self._core.deadline(timeout)))
-
-    def _puts_request(self, values: Mapping[K, V], ttl: Seconds, keep_expiry: bool) -> kv.BatchWriteRequest:
         if not isinstance(values, Mapping):
             raise TypeError(f"`values` must be a dict of keys and values, not {type(values).__name__}")
 
@@ -289,13 +265,13 @@ class Keyspace[V = bytes]:
             write.put.value = encode(value)
             if has_expiry:
                 write.put.MergeFrom(expiry)
-        return request
+        return self._write("Keyspace.put_many", write_many, request, timeout)
 
     def delete_many(self, keys: Iterable[Key], *, timeout: Seconds = None) -> Pending[Batch[int]]:
         """Deletes a list of keys. Raises `TypeError` for a string or tuple, and the errors of `put_many`."""
         writes = [pb.Write(key=key, delete={}) for key in encode_keys(keys)]
         request = kv.BatchWriteRequest(keyspace=self.name, writes=writes)
-        return deferred("Keyspace.delete_many", lambda: self._access.write_many(request, self._core.deadline(timeout)))
+        return self._write("Keyspace.delete_many", write_many, request, timeout)
 
     def scan(self, prefix: Key = b"", **options: Unpack[ScanOptions]) -> Scan[V]:
         """Yields the keys with a prefix, in order. At `linearizable`, the scan shows no part of a transaction.
@@ -304,15 +280,11 @@ class Keyspace[V = bytes]:
         one group. The iteration raises `UnavailableError` if a page does not arrive in time. It raises `InvalidError`
         for a bound outside the prefix, and with `NOT_WHOLE` if the next page could show a part of a transaction.
         """
-        encoded = encode_key(prefix)
-        self._access.scan_request(encoded, options)
-        return Scan(self._access, encoded, options)
+        return Scan(self._access, encode_key(prefix), options)
 
     async def count(self, prefix: Key = b"", **options: Unpack[ScanOptions]) -> int:
         """Counts the keys that `scan` would yield. Raises the errors of `scan`."""
-        encoded = encode_key(prefix)
-        Coverage(self.name, encoded, options).note_all()
-        return sum([page.count async for page in self._access.scan(encoded, options, count_only=True)])
+        return await Cursor(self._access, encode_key(prefix), options).count()
 
     async def delete_prefix(self, prefix: Key, *, timeout: Seconds = None) -> Deleted:
         """Deletes all keys with a prefix. It works like `delete_range`, and raises its errors."""
@@ -347,7 +319,7 @@ class Keyspace[V = bytes]:
 
         total = Deleted(0, 0, [])
         try:
-            async for page in self._access.pages(wire.DELETE_RANGE, request, timeout):
+            async for page in stream_pages(self._access, wire.DELETE_RANGE, request, timeout, History()):
                 receipts = [receipt_of(receipt) for receipt in page.receipts]
                 total = Deleted(total.deleted + page.deleted, total.skipped + page.skipped, receipts)
         except errors.FulcrumError as error:
@@ -448,7 +420,7 @@ class Keyspace[V = bytes]:
 
         Raises `InvalidError` in the modes `async` and `leaderless`.
         """
-        return await self._access.get_lock(encode_key(key), self._core.deadline(timeout))
+        return await get_lock(self._access, encode_key(key), self._core.deadline(timeout))
 
     async def observe_lock(self, key: Key) -> AsyncGenerator[HeldLock[V] | None]:
         """Yields the result of `held_lock` now, and after each change of the holder. A slow reader skips holders.
@@ -458,7 +430,7 @@ class Keyspace[V = bytes]:
         name = encode_key(key)
         last_token = None
         while True:
-            held = await self._access.get_lock(name, now() + STALL_TIMEOUT, last_token)
+            held = await get_lock(self._access, name, now() + STALL_TIMEOUT, last_token)
             token = held.token if held else 0
             if token != last_token:
                 yield held
@@ -477,63 +449,3 @@ class Keyspace[V = bytes]:
             if not page.resume_token:
                 return sorted(locks, key=lambda lock: lock.key)
             request.resume_token = page.resume_token
-
-
-def _may_lack_values(receipt: pb.Receipt) -> bool:
-    return receipt.mode == pb.MODE_LEADERLESS and not receipt.achieved.HasField("session")
-
-
-class Scan[V = bytes]:
-    """The rows of a range. Each iteration reads them again, and resumes after failures."""
-
-    def __init__(self, access: Access, prefix: bytes, options: ScanOptions) -> None:
-        self._access = access
-        self._prefix = prefix
-        self._options = options
-
-    def __aiter__(self) -> AsyncGenerator[Row[V]]:
-        coverage = self._coverage()
-        return (row async for page in self._pages(coverage) for row in coverage.rows(page))
-
-    async def pages(self) -> AsyncGenerator[Batch[Row[V]]]:
-        """Yields lists of rows with their receipts. A page can be empty. Raises the errors of `Keyspace.scan`."""
-        coverage = self._coverage()
-        async for page in self._pages(coverage):
-            if page:
-                coverage.note_through(page[-1])
-            yield page
-
-    def _coverage(self) -> Coverage:
-        return Coverage(self._access.name, self._prefix, self._options)
-
-    async def _pages(self, coverage: Coverage) -> AsyncGenerator[Batch[Row[V]]]:
-        count = 0
-        async for page in self._access.scan(self._prefix, self._options):
-            count += len(page.rows)
-            yield Batch(rows_of(page, self._access.codec), page.receipts)
-        if count != self._options.get("limit"):
-            coverage.note_all()
-
-
-class Coverage:
-    """Tells an enclosing transaction how much of its range one iteration of a scan has returned."""
-
-    def __init__(self, keyspace: str, prefix: bytes, options: ScanOptions) -> None:
-        self._keyspace = keyspace
-        start, end, self._reverse, _ = wire.bounds(prefix, options)
-        self._span = span_of(prefix, start, end)
-
-    def rows[V](self, page: list[Row[V]]) -> Iterable[Row[V]]:
-        """Notes each row when the application takes it, because it may not take the next one."""
-        return map(self.note_through, page) if current_scope() else page
-
-    def note_through[V](self, row: Row[V]) -> Row[V]:
-        self._note(through(self._span, row.key, self._reverse))
-        return row
-
-    def note_all(self) -> None:
-        self._note(self._span)
-
-    def _note(self, span: Span) -> None:
-        if scope := current_scope():
-            scope.plain_reads.ranges[self] = self._keyspace, span

@@ -23,6 +23,7 @@ from fulcrum._results import Row
 from fulcrum._scope import outside_transaction
 from fulcrum._sync import Keyspace
 from fulcrum._threads import run
+from fulcrum._writes import write_entry
 from fulcrum.errors import DecodeError
 from fulcrum.v1 import types_pb2 as pb
 
@@ -142,7 +143,7 @@ class LargeValues:
         """Sends writes of one partition key in their order, in as few log entries as possible."""
         outcomes = []
         for part in wire.batches([write.ByteSize() for write in writes]):
-            outcomes += run(self._access.write_entry(writes[part], self._access.core.deadline(None)))
+            outcomes += run(write_entry(self._access, writes[part], self._access.core.deadline(None)))
         return outcomes
 
     def time_ms(self) -> int:

@@ -9,16 +9,17 @@ import socket
 import threading
 import weakref
 from collections.abc import Callable
-from typing import Any, NamedTuple, Self, Unpack, cast
+from typing import Any, NamedTuple, Self, Unpack
 
 from fulcrum import _wire as wire
 from fulcrum._access import Access
 from fulcrum._core import Retries, backoff
+from fulcrum._history import History
 from fulcrum._keys import Key, encode_key, shown
-from fulcrum._results import Written
+from fulcrum._results import HeldLock, Written, held_lock_of
 from fulcrum._runtime import Pending, cancel, deferred, detach, now, spawn
-from fulcrum._scope import outside_transaction
-from fulcrum._wire import AWAIT_LOCK, BATCH_MAX, BATCH_WRITE, Condition, Seconds, WriteOptions, ttl_ms
+from fulcrum._wire import AWAIT_LOCK, BATCH_MAX, BATCH_WRITE, Condition, Seconds, ttl_ms
+from fulcrum._writes import send, store
 from fulcrum.errors import FulcrumError, InvalidError, LeaseLostError, UnavailableError
 from fulcrum.v1 import kv_pb2 as kv, types_pb2 as pb
 
@@ -93,23 +94,20 @@ class Lease:
         if isinstance(self, Lock):
             raise TypeError("a lock has no keys, because its release would delete them; call `put` of the keyspace")
         wire.check_names(condition, Condition.__optional_keys__)
-        wire.encode_expected(condition, self._access.codec.encode)
-        data = self._access.codec.encode(value)
-        return deferred("Lease.put", lambda: self._put(encode_key(key), data, condition))
-
-    async def _put(self, key: bytes, value: bytes, condition: Condition) -> Written:
-        request = kv.PutRequest(keyspace=self.keyspace, key=key, value=value, ttl_ms=ttl_ms(self._ttl))
+        encode = self._access.codec.encode
         # Groups protect a put against steps of wall clocks only if it has a condition. This default always holds.
-        request.condition.unchanged_since = VERSION_MAX
+        must = wire.condition(condition, encode) or pb.Condition(unchanged_since=VERSION_MAX)
+        request = kv.PutRequest(keyspace=self.keyspace, key=encode_key(key), value=encode(value), condition=must)
+        request.ttl_ms = ttl_ms(self._ttl)
+        return deferred("Lease.put", lambda: self._put(request))
 
+    async def _put(self, request: kv.PutRequest) -> Written:
         async with self._turn:
-            await self._check_can_add(key)
+            await self._check_can_add(request.key)
 
             sent = now()
-            deadline = self._access.core.deadline()
-            with outside_transaction():
-                written = await self._access.replace(request, cast(WriteOptions, condition), deadline)
-            self._versions[key] = written.version
+            written = await store(self._access, request, self._access.core.deadline(), History())
+            self._versions[request.key] = written.version
             await self._renew_from(sent)
 
         if self.lost:
@@ -203,12 +201,11 @@ class Lease:
             request.writes.add(key=key, condition={"version": version}, **mutation)
 
         try:
-            response, _ = await self._access.send(BATCH_WRITE, request, deadline)
+            response, _ = await send(self._access, BATCH_WRITE, request, deadline, History())
         except FulcrumError as error:
             log.info("cannot write the keys of a lease in '%s': %s", self.keyspace, error)
             return False
 
-        self._access.session.observe(response.receipts)
         if any(item.outcome.HasField("condition_failed") for item in response.items):
             self._observe_change(mutation)
         return all(item.HasField("outcome") for item in response.items)
@@ -251,7 +248,7 @@ class Lock(Lease):
         acquire = {"ttl_ms": ttl_ms(self._ttl), "holder": claim.holder, "value": claim.value}
         async with self._turn:
             sent = now()
-            self.token = await self._access.write_lock(self.key, {"acquire": acquire}, self._access.core.deadline())
+            self.token = await write_lock(self._access, self.key, {"acquire": acquire}, self._access.core.deadline())
             if self.token:
                 await self._renew_from(sent)
         return bool(self.token) and not self.lost
@@ -264,7 +261,7 @@ class Lock(Lease):
         held = {"token": self.token}
         action = {"renew": held | mutation["renew"]} if "renew" in mutation else {"release": held}
         try:
-            is_held = await self._access.write_lock(self.key, action, deadline)
+            is_held = await write_lock(self._access, self.key, action, deadline)
         except FulcrumError as error:
             log.info("cannot write the lock %s in '%s': %s", shown(self.key), self.keyspace, error)
             return False
@@ -278,6 +275,20 @@ class Lock(Lease):
     async def __aenter__(self) -> Self:
         self._enter_block()
         return self
+
+
+async def write_lock(access: Access, name: bytes, action: dict[str, Any], deadline: float) -> int:
+    """Acquires, renews or releases a lock. Returns the version of the write, or 0 if it was not applied."""
+    request = kv.WriteLockRequest(keyspace=access.name, name=name, **action)
+    response, _ = await send(access, wire.WRITE_LOCK, request, deadline, History())
+    return response.outcome.applied.version
+
+
+async def get_lock(access: Access, name: bytes, deadline: float, last_token: int | None = None) -> HeldLock[Any] | None:
+    """With `last_token`, the router waits for another holder."""
+    request = kv.GetLockRequest(keyspace=access.name, name=name, wait_while_token=last_token)
+    response = await access.core.call(wire.GET_LOCK, request, Retries(deadline))
+    return held_lock_of(response.lock, access.codec) if response.HasField("lock") else None
 
 
 # The locks of `with` blocks. The end of a block releases its lock.
@@ -357,7 +368,7 @@ async def acquire(access: Access, claim: Claim, ttl: float, timeout: float) -> L
     why = str(cause or "the lock is held")
     if not cause or cause.code == "LOCK_TIMEOUT":
         with contextlib.suppress(FulcrumError):
-            if held := await access.get_lock(claim.key, now() + HOLDER_TIMEOUT):
+            if held := await get_lock(access, claim.key, now() + HOLDER_TIMEOUT):
                 why = f"the lock is held by {held.holder}, for {held.age:.1f} s now"
 
     reason = f"the lock {shown(claim.key)} was not acquired within {timeout:g} s ({why}); wait longer"

@@ -28,8 +28,8 @@ class Reader:
         """The sessions of the client and of the handles that the attempt has used, by keyspace."""
         self._core = core
         self._commit = commit
-        self._deadline = deadline
-        self._takes_locks = takes_locks
+        self.deadline = deadline
+        self.takes_locks = takes_locks
 
         self._keys: list[Place] = []
         self._ranges: list[txn.RangeRead] = []
@@ -78,15 +78,15 @@ class Reader:
             request.first_attempt.CopyFrom(self._commit.first_attempt)
 
         # The release is recorded first, because a failed read may have taken locks too.
-        if self._takes_locks:
-            request.id.CopyFrom((await self._core.client_id(self._deadline)).begin_transaction())
+        if self.takes_locks:
+            request.id.CopyFrom((await self._core.client_id(self.deadline)).begin_transaction())
             request.locking = request.LOCKING_ACQUIRE
             self._releases.append(
                 txn.TransactionReadRequest(id=request.id, keys=refs, ranges=ranges, locking=request.LOCKING_RELEASE)
             )
 
         self.history.keyspace = self.history.keyspace or (refs or ranges)[0].keyspace
-        response = await self._core.call(wire.READ, request, Retries(self._deadline, history=self.history))
+        response = await self._core.call(wire.READ, request, Retries(self.deadline, history=self.history))
         for name in {name for name, _ in keys} | {read.keyspace for read in ranges}:
             for session in list(self.sessions[name]):
                 session.observe(response.receipts)

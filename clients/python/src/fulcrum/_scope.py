@@ -29,6 +29,18 @@ class OuterCall:
         self.pid = os.getpid()
         self.has_returned = False
 
+    def __enter__(self) -> OuterCall:
+        if current_scope():
+            raise InvalidError(
+                "a transaction begins while the function of another one runs; nothing was applied; to join that one,"
+                " pass `t` as the first argument or call `t.transact(function)`; to commit alone, as a signal handler"
+                " or finalizer must, use `with fulcrum.outside_transaction()`"
+            )
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.has_returned = True
+
     def is_running(self) -> bool:
         """A forked child has only a copy of the call, which never commits."""
         return not self.has_returned and self.pid == os.getpid()
@@ -91,12 +103,3 @@ def check_outside_transaction() -> None:
         reason = "a transaction's function writes outside its transaction, so each attempt would repeat the write"
         advice = "write through `t`, as in `t.put(keyspace, key, value)`, or use `with fulcrum.outside_transaction()`"
         raise InvalidError(f"{reason}; nothing was applied; {advice}")
-
-
-def check_not_nested() -> None:
-    if current_scope():
-        raise InvalidError(
-            "a transaction begins while the function of another one runs; nothing was applied; to join that one, pass"
-            " `t` as the first argument or call `t.transact(function)`; to commit alone, as a signal handler or"
-            " finalizer must, use `with fulcrum.outside_transaction()`"
-        )

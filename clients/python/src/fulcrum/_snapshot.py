@@ -7,17 +7,16 @@ import weakref
 from collections.abc import Iterable, Mapping
 from typing import Any, Self, Unpack, cast
 
-from fulcrum import _wire as wire
-from fulcrum._access import Access
-from fulcrum._codecs import BYTES, V
+from fulcrum import _reads as reads, _wire as wire
+from fulcrum._access import Access, Handle, access_of
+from fulcrum._codecs import V
 from fulcrum._core import Core, Retries
-from fulcrum._keys import Key
-from fulcrum._keyspace import Keyspace, Scan
+from fulcrum._keys import Key, encode_key, encode_keys
 from fulcrum._results import Batch, Entry, Row
-from fulcrum._runtime import Pending, cancel, detach, spawn
+from fulcrum._runtime import Pending, cancel, deferred, detach, spawn
+from fulcrum._scans import Cursor, Scan
 from fulcrum._session import Session
-from fulcrum._transaction import Handle
-from fulcrum._wire import BatchOptions, ReadOptions, ScanOptions, Seconds, SnapshotScanOptions
+from fulcrum._wire import BatchOptions, ScanOptions, Seconds, SnapshotScanOptions
 from fulcrum.errors import FulcrumError, InvalidError
 from fulcrum.v1 import kv_pb2 as kv
 
@@ -45,28 +44,27 @@ class Snapshot:
         Raises `InvalidError` with `SNAPSHOT_LOST` if the snapshot is closed or lost. Start again with a new one then.
         Raises `UnavailableError` after the timeout, and `InvalidError` for a keyspace outside the snapshot.
         """
-        options: ReadOptions = {} if timeout is None else {"timeout": timeout}
-        return await self._view(keyspace).get(key, **options)
+        entry = await reads.get(_SnapshotAccess(self, keyspace), encode_key(key), {}, self._core.deadline(timeout))
+        return entry if entry._values else None
 
     def get_many(
         self, keyspace: Handle[V] | str, keys: Iterable[Key], *, timeout: Seconds = None
     ) -> Pending[Batch[Row[V] | None]]:
         """Reads any number of keys, and returns a row or `None` for each. Raises the errors of `get`."""
         options: BatchOptions = {} if timeout is None else {"timeout": timeout}
-        return self._view(keyspace).get_many(keys, **options)
+        access = _SnapshotAccess(self, keyspace)
+        encoded = encode_keys(keys)
+        return deferred("Snapshot.get_many", lambda: reads.find_many(access, encoded, options))
 
     def scan(self, keyspace: Handle[V] | str, prefix: Key = b"", **options: Unpack[SnapshotScanOptions]) -> Scan[V]:
         """Yields the keys with a prefix, in order. The iteration raises the errors of `get`."""
-        return self._view(keyspace).scan(prefix, **cast(ScanOptions, options))
+        return Scan(_SnapshotAccess(self, keyspace), encode_key(prefix), cast(ScanOptions, options))
 
     async def count(
         self, keyspace: Handle[Any] | str, prefix: Key = b"", **options: Unpack[SnapshotScanOptions]
     ) -> int:
         """Counts the keys that `scan` would yield. Raises the errors of `get`."""
-        return await self._view(keyspace).count(prefix, **cast(ScanOptions, options))
-
-    def _view(self, keyspace: Handle[Any] | str) -> Keyspace[Any]:
-        return Keyspace(_SnapshotAccess(self, keyspace))
+        return await Cursor(_SnapshotAccess(self, keyspace), encode_key(prefix), cast(ScanOptions, options)).count()
 
     async def close(self) -> None:
         """Releases the snapshot. A forked child does nothing. Raises nothing: after a failure, the snapshot expires."""
@@ -91,7 +89,8 @@ class _SnapshotAccess(Access):
     """Has a session of its own, because the receipts of a snapshot say nothing about the keyspace's default level."""
 
     def __init__(self, snapshot: Snapshot, keyspace: Handle[Any] | str) -> None:
-        super().__init__(snapshot._core, _name_of(keyspace), getattr(keyspace, "codec", BYTES), Session())
+        named = access_of(snapshot._core, keyspace)
+        super().__init__(snapshot._core, named.name, named.codec, Session())
         self._snapshot = snapshot
 
     def read_options(self, options: Mapping[str, object], names: frozenset[str] = frozenset()) -> kv.ReadOptions:
@@ -102,16 +101,8 @@ class _SnapshotAccess(Access):
         return kv.ReadOptions(snapshot=self._snapshot._token)
 
 
-def _name_of(keyspace: Handle[Any] | str) -> str:
-    if isinstance(keyspace, str):
-        return keyspace
-    if not hasattr(keyspace, "_access"):
-        raise TypeError(f"expected a keyspace or its name, not {type(keyspace).__name__}")
-    return keyspace._access.name
-
-
 async def begin(core: Core, keyspaces: Iterable[Handle[Any] | str], keep_history: bool, timeout: Seconds) -> Snapshot:
-    names = [_name_of(keyspace) for keyspace in keyspaces]
+    names = [access_of(core, keyspace).name for keyspace in keyspaces]
     request = kv.BeginSnapshotRequest(keyspaces=names, keep_history=wire.flag("keep_history", keep_history))
     return Snapshot(core, await core.call(wire.BEGIN_SNAPSHOT, request, Retries(core.deadline(timeout))))
 

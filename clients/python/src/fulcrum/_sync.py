@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar, Unpack, overload
 
 from fulcrum import aio
+from fulcrum._access import Handle
 from fulcrum._codecs import BYTES, Codec, M, V
 from fulcrum._keys import OMITTED, Key
 from fulcrum._keyspace import DeleteKey, K
@@ -18,7 +19,6 @@ from fulcrum._results import Batch, Change, Entry, HeldLock, Row, Written
 from fulcrum._runtime import Pending, now
 from fulcrum._scope import within
 from fulcrum._threads import in_caller, run, run_eagerly
-from fulcrum._transaction import Handle
 from fulcrum._transactional import Transactional, TransactionalMethod, wrap_transactional
 from fulcrum._wire import (
     BatchOptions,
@@ -77,8 +77,9 @@ class Scan[V = bytes](_Wrapper):
         self._inner = inner
 
     def __iter__(self) -> Iterator[Row[V]]:
-        coverage = self._inner._coverage()
-        return (row for page in _iterate(self._inner._pages(coverage)) for row in coverage.rows(page))
+        cursor = self._inner._begin()
+        for page in _iterate(cursor.pages()):
+            yield from cursor.rows(page)
 
     def pages(self) -> Iterator[Batch[Row[V]]]:
         return _iterate(self._inner.pages())
@@ -206,8 +207,7 @@ class Keyspace[V = bytes](_Wrapper):
     def put(
         self, key: Key, value: Any, *, ttl: Seconds = None, keep_expiry: bool = False, **options: Unpack[WriteOptions]
     ) -> Written:
-        request = self._inner._put_request(key, value, ttl, keep_expiry)
-        return run_eagerly(self._access.replace(request, options, self._access.core.deadline(options.get("timeout"))))
+        return run_eagerly(self._inner.put(key, value, ttl=ttl, keep_expiry=keep_expiry, **options))
 
     def update(
         self, key: Key, merge: Callable[[list[V]], V | DeleteKey], *, ttl: Seconds = None, timeout: Seconds = None
@@ -236,11 +236,7 @@ class Keyspace[V = bytes](_Wrapper):
     def put_many(
         self, values: Mapping[K, Any], *, ttl: Seconds = None, keep_expiry: bool = False, timeout: Seconds = None
     ) -> Batch[int]:
-        request = self._inner._puts_request(values, ttl, keep_expiry)
-        return run_eagerly(self._access.write_many(request, self._access.core.deadline(timeout)))
-
-    def delete_many(self, keys: Iterable[Key], *, timeout: Seconds = None) -> Batch[int]:
-        return run_eagerly(self._inner.delete_many(keys, timeout=timeout))
+        return run_eagerly(self._inner.put_many(values, ttl=ttl, keep_expiry=keep_expiry, timeout=timeout))
 
     def scan(self, prefix: Key = b"", **options: Unpack[ScanOptions]) -> Scan[V]:
         return Scan(self._inner.scan(prefix, **options))
@@ -256,14 +252,10 @@ class Keyspace[V = bytes](_Wrapper):
         resume_token: str | None = None,
         progress: bool = False,
     ) -> Watch[V]:
+        # The asyncio call needs only the token of a snapshot, which both kinds have.
+        snapshots: dict[str, Any] = {"after": after, "until": until}
         watch = self._inner.watch(
-            prefix,
-            key=key,
-            include_current=include_current,
-            after=after._inner if isinstance(after, Snapshot) else after,
-            until=until._inner if isinstance(until, Snapshot) else until,
-            resume_token=resume_token,
-            progress=progress,
+            prefix, key=key, include_current=include_current, resume_token=resume_token, progress=progress, **snapshots
         )
         return Watch(run(watch.__aenter__()))
 
@@ -284,6 +276,7 @@ class Keyspace[V = bytes](_Wrapper):
 
     session_token = _plain(aio.Keyspace.session_token)
     delete = _eager(aio.Keyspace.delete)
+    delete_many = _eager(aio.Keyspace.delete_many)
     increment = _eager(aio.Keyspace.increment)
     touch = _eager(aio.Keyspace.touch)
     count = _eager(aio.Keyspace.count)
@@ -317,11 +310,6 @@ class Transaction(_Wrapper):
     def scan(self, keyspace: Handle[V] | str, prefix: Key = b"", **options: Unpack[Range]) -> list[Row[V]]:
         return run(self._inner.scan(keyspace, prefix, **options))
 
-    def delete_range(
-        self, keyspace: Handle[Any] | str, prefix: Key = OMITTED, *, start: Key = OMITTED, end: Key = OMITTED
-    ) -> int:
-        return run(self._inner.delete_range(keyspace, prefix, start=start, end=end))
-
     @overload
     def put(
         self, keyspace: Handle[bytes] | str, key: Key, value: Data, *, ttl: Seconds = None, keep_expiry: bool = False
@@ -336,6 +324,7 @@ class Transaction(_Wrapper):
         self._inner.put(keyspace, key, value, ttl=ttl, keep_expiry=keep_expiry)
 
     delete = _plain(aio.Transaction.delete)
+    delete_range = _blocking(aio.Transaction.delete_range)
     increment = _plain(aio.Transaction.increment)
     require = _plain(aio.Transaction.require)
     fence = _plain(aio.Transaction.fence)
@@ -405,9 +394,7 @@ class Client(_Wrapper):
     snapshot = _derive(aio.Client.snapshot, lambda opening: Snapshot(run(opening.start(), aio.Snapshot.close)))
 
     def transact(self, function: Callable[[Transaction], T], *, timeout: Seconds = None) -> T:
-        def attempt(t: aio.Transaction) -> Pending[T]:
-            return in_caller(lambda: _call(function, t))
-
+        attempt: Callable[[aio.Transaction], Pending[T]] = functools.partial(in_caller, _call, function)
         return run_eagerly(self._inner.transact(attempt, timeout=timeout))
 
     @overload

@@ -7,10 +7,10 @@ import itertools
 import os
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from typing import Any, Concatenate, Protocol, TypeVar, Unpack, overload
+from typing import Any, Concatenate, Protocol, Unpack, overload
 
 from fulcrum import _wire as wire
-from fulcrum._access import Access
+from fulcrum._access import Handle, access_of
 from fulcrum._codecs import BYTES, Codec, V
 from fulcrum._core import Core, Retries, backoff
 from fulcrum._history import History
@@ -20,13 +20,12 @@ from fulcrum._reader import Place, Reader
 from fulcrum._results import Receipt, Row, Written, receipt_of
 from fulcrum._runtime import Pending, deferred, now, sleep
 from fulcrum._scanned import RangeScan, ScannedRows, Span, contains
-from fulcrum._scope import OuterCall, PlainReads, Scope, check_not_nested, current_scope, within
+from fulcrum._scope import OuterCall, PlainReads, Scope, current_scope, within
 from fulcrum._session import Session
 from fulcrum._wire import Condition, Data, Seconds
 from fulcrum.errors import FulcrumError, InvalidError, LeaseLostError, TransactionAbortedError, UnknownOutcomeError
 from fulcrum.v1 import transactions_pb2 as txn, types_pb2 as pb
 
-T = TypeVar("T")
 # Groups reject attempts that are older than this many seconds.
 AGE_MAX = 30.0
 KEYS_MAX = 1024
@@ -35,13 +34,6 @@ LOOKUP_RESERVE = 1.0
 # A transaction takes read locks after this many attempts and seconds. Writers thus keep most of the time.
 ATTEMPTS_WITHOUT_LOCKS = 2
 TIME_WITHOUT_LOCKS = 0.1
-
-
-class Handle(Protocol[V]):
-    """A synchronous or asyncio handle of a keyspace."""
-
-    codec: Codec[V]
-    _access: Access
 
 
 class Fence(Protocol):
@@ -70,10 +62,8 @@ class Transaction:
     A handle supplies its codec and its session. After the function has ended, all calls raise `InvalidError`.
     """
 
-    def __init__(
-        self, core: Core, request: txn.CommitRequest, reader: Reader, attempt: int, deadline: float, call: OuterCall
-    ) -> None:
-        self.attempt = attempt
+    def __init__(self, core: Core, request: txn.CommitRequest, reader: Reader, call: OuterCall) -> None:
+        self.attempt = reader.history.transaction_attempt
         """The number of this attempt, from 1."""
         self.receipts: list[Receipt] = []
         """The receipts of the commit, after it has succeeded."""
@@ -81,7 +71,7 @@ class Transaction:
         self._core = core
         self._scope = Scope(call, PlainReads())
         self._request = request
-        self._deadline = deadline
+        self._deadline = reader.deadline
         self._begun = now()
 
         self._reads: dict[Place, txn.Observed] = {}
@@ -270,7 +260,7 @@ class Transaction:
         keyspace, name = self._place(lock.keyspace, lock.key)
         self._request.fences.add(keyspace=keyspace, name=name, token=lock.token)
 
-    async def transact(self, function: Callable[[Transaction], Awaitable[T]]) -> T:
+    async def transact[T](self, function: Callable[[Transaction], Awaitable[T]]) -> T:
         """Runs `function` as a part of this transaction, and returns its result. Concurrent calls run one at a time.
 
         Raises the exceptions of `function`. If it has written before one, the transaction cannot commit any more.
@@ -299,15 +289,9 @@ class Transaction:
 
     def _place(self, keyspace: Handle[Any] | str, key: Key) -> Place:
         self._check_running()
-        if isinstance(keyspace, str):
-            name = keyspace
-        elif hasattr(keyspace, "_access"):
-            name = keyspace._access.name
-            self._reader.sessions[name].add(keyspace._access.session)
-        else:
-            raise TypeError(f"the first argument must be a keyspace or its name, not {type(keyspace).__name__}")
-        self._reader.sessions[name].add(self._core.sessions[name])
-        return name, encode_key(key)
+        access = access_of(self._core, keyspace)
+        self._reader.sessions[access.name] |= {access.session, self._core.sessions[access.name]}
+        return access.name, encode_key(key)
 
     def _check_running(self) -> None:
         if self._has_ended:
@@ -372,7 +356,7 @@ class Transaction:
         self._writes[place] = write
         self._write_count += 1
 
-    async def _read(self, read: Awaitable[T]) -> T:
+    async def _read[T](self, read: Awaitable[T]) -> T:
         try:
             return await read
         except FulcrumError as error:
@@ -382,7 +366,7 @@ class Transaction:
     def _is_read_only(self) -> bool:
         return not (self._writes or self._request.conditions or self._request.fences)
 
-    async def _run(self, function: Callable[[Transaction], Awaitable[T]], lookup_deadline: float) -> T:
+    async def _run[T](self, function: Callable[[Transaction], Awaitable[T]], lookup_deadline: float) -> T:
         try:
             with within(self._scope):
                 result = await function(self)
@@ -509,9 +493,14 @@ def has_committed(outcome: txn.TransactionOutcomeResponse) -> bool | None:
     return {outcome.STATE_COMMITTED: True, outcome.STATE_ABORTED: False}.get(outcome.state)
 
 
-def _is_starving(lost: int, begun: float) -> bool:
-    """Whether a call takes read locks after this number of lost attempts."""
-    return lost >= ATTEMPTS_WITHOUT_LOCKS and now() >= begun + TIME_WITHOUT_LOCKS
+async def _begin_attempt(
+    core: Core, call: OuterCall, history: History, first_id: pb.TransactionId | None, deadline: float
+) -> Transaction:
+    """Every attempt has the age of the first one, so it eventually wins its conflicts."""
+    request = txn.CommitRequest(id=(await core.client_id(deadline)).begin_transaction(), first_attempt=first_id)
+    is_starving = history.transaction_attempt >= ATTEMPTS_WITHOUT_LOCKS and now() >= history.begun + TIME_WITHOUT_LOCKS
+    history.transaction_attempt += 1
+    return Transaction(core, request, Reader(core, request, deadline, is_starving, history), call)
 
 
 def _before_lookup(deadline: float) -> float:
@@ -519,49 +508,31 @@ def _before_lookup(deadline: float) -> float:
     return deadline - min((deadline - now()) / 4, LOOKUP_RESERVE)
 
 
-async def transact[T](core: Core, function: Callable[[Transaction], Awaitable[T]], timeout: float | None) -> T:
-    """Runs attempts of `function` until one commits."""
-    check_not_nested()
-    call = OuterCall()
-    try:
-        return await _run_attempts(core, function, timeout, call)
-    finally:
-        call.has_returned = True
-
-
-async def _run_attempts[T](
+async def run_attempts[T](
     core: Core, function: Callable[[Transaction], Awaitable[T]], timeout: float | None, call: OuterCall
 ) -> T:
+    """Runs attempts of `function` until one commits."""
     history = History()
     aborted: Transaction | None = None
     lookup_deadline = core.deadline(timeout)
     deadline = _before_lookup(lookup_deadline)
     first_id = None
-    attempt = 0
 
     while True:
-        client_id = await core.client_id(deadline)
-        request = txn.CommitRequest(id=client_id.begin_transaction(), first_attempt=first_id)
-        # Every attempt has the age of the first one, so it eventually wins its conflicts.
-        first_id = first_id or request.id
-        attempt += 1
-        history.transaction_attempt = attempt
-
-        takes_locks = _is_starving(attempt - 1, history.begun)
-        reader = Reader(core, request, deadline, takes_locks, history)
-        transaction = Transaction(core, request, reader, attempt, deadline, call)
-
+        transaction = await _begin_attempt(core, call, history, first_id, deadline)
+        first_id = first_id or transaction._request.id
+        reader = transaction._reader
         try:
-            if aborted and (takes_locks or aborted._is_read_only()):
+            if aborted and (reader.takes_locks or aborted._is_read_only()):
                 await reader.prefetch(aborted._reader, consistent=aborted._is_read_only())
             return await transaction._run(function, lookup_deadline)
         except FulcrumError as error:
             if not _may_run_again(error):
                 raise
-            pause = backoff(attempt)
+            pause = backoff(transaction.attempt)
             if now() + 2 * pause >= deadline:
-                reason = f"gave up at attempt {attempt} ({error}); nothing was applied; retry with a longer timeout"
-                raise TransactionAbortedError(reason) from error
+                reason = f"gave up at attempt {transaction.attempt} ({error}); nothing was applied"
+                raise TransactionAbortedError(f"{reason}; retry with a longer timeout") from error
         finally:
             transaction._has_ended = True
             reader.release()
@@ -584,11 +555,7 @@ async def rewrite_in_transaction(
     history = History()
 
     while True:
-        takes_locks = _is_starving(history.transaction_attempt, history.begun)
-        history.transaction_attempt += 1
-        request = txn.CommitRequest(id=(await core.client_id(deadline)).begin_transaction(), first_attempt=first_id)
-        reader = Reader(core, request, deadline, takes_locks, history)
-        transaction = Transaction(core, request, reader, history.transaction_attempt, deadline, OuterCall())
+        transaction = await _begin_attempt(core, OuterCall(), history, first_id, deadline)
         try:
             row = await transaction.get(keyspace, key)
             transaction._writes[keyspace._access.name, key] = await change(row or Row(key, (), keyspace.codec))
@@ -603,7 +570,7 @@ async def rewrite_in_transaction(
             if not (is_own and _may_run_again(error)):
                 raise
         finally:
-            reader.release()
+            transaction._reader.release()
 
         pause = backoff(transaction.attempt)
         if now() + 2 * pause >= min(deadline, history.begun + AGE_MAX):

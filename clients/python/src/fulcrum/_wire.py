@@ -213,16 +213,6 @@ def increment(by: int, ttl: Seconds, at_least: int | None) -> dict[str, Any]:
     return {"by": integer("by", by, -(2**63)), "ttl_ms": ttl_ms(ttl), "at_least": bound}
 
 
-class Encoded(bytes):
-    """A value that has passed its codec."""
-
-
-def encode_expected(options: Condition, encode: Callable[[Any], bytes]) -> None:
-    """Replaces `if_value` with its bytes, because the caller can change the value before the write is sent."""
-    if "if_value" in options and not isinstance(options["if_value"], Encoded):
-        options["if_value"] = Encoded(encode(options["if_value"]))
-
-
 def condition(options: Condition, encode: Callable[[Any], bytes]) -> pb.Condition | None:
     conditions = []
     if flag("if_absent", options.get("if_absent", False)):
@@ -232,8 +222,7 @@ def condition(options: Condition, encode: Callable[[Any], bytes]) -> pb.Conditio
     if "if_version" in options:
         conditions.append(pb.Condition(version=integer("if_version", options["if_version"])))
     if "if_value" in options:
-        encode_expected(options, encode)
-        conditions.append(pb.Condition(value=bytes(options["if_value"])))
+        conditions.append(pb.Condition(value=encode(options["if_value"])))
 
     if len(conditions) > 1:
         raise InvalidError("a write has at most one condition; it was not sent; use a transaction")

@@ -1,8 +1,9 @@
 """The asyncio client. It has the calls of the synchronous client."""
 
 from fulcrum._client import Client, connect
-from fulcrum._keyspace import Keyspace, Scan
+from fulcrum._keyspace import Keyspace
 from fulcrum._lease import Lease, Lock
+from fulcrum._scans import Scan
 from fulcrum._snapshot import Snapshot
 from fulcrum._transaction import Transaction
 from fulcrum._watch import Watch

@@ -7,10 +7,9 @@ The documentation of each call names the errors that are special to it. Every ca
 - `InvalidError` if the cluster rejects the request, for example with `UNKNOWN_KEYSPACE` or `PERMISSION_DENIED`.
 """
 
-from collections.abc import Sequence
+from typing import Any
 
 from fulcrum.v1 import transactions_pb2 as _txn, types_pb2 as _pb
-lazy from fulcrum._session import Session
 
 
 class FulcrumError(Exception):
@@ -50,7 +49,7 @@ class UnknownOutcomeError(FulcrumError):
     code = "UNKNOWN"
     nothing_applied = False
     _commit: _txn.CommitRequest | None = None
-    _sessions: Sequence[Session] = ()
+    _sessions: Any = ()
 
 
 class TransactionAbortedError(FulcrumError):
