@@ -53,6 +53,8 @@ export class Call {
   ) {
     this.stream = link.openStream({
       ':method': 'POST',
+      // Node's default lacks the brackets of an IPv6 address.
+      ':authority': host,
       'content-type': 'application/grpc',
       te: 'trailers',
       ...(token && { authorization: `Bearer ${token}` }),

@@ -82,6 +82,8 @@ function secureContextOf({ ca, cert, key, caFile, certFile, keyFile, passphrase 
     cert: cert ?? read(certFile),
     key: key ?? read(keyFile),
     passphrase,
+    // OpenSSL otherwise trusts an intermediate authority only together with its root.
+    allowPartialTrustChain: true,
   });
 }
 

@@ -11,7 +11,7 @@ import { describe, it } from 'node:test';
 import { rootCertificates } from 'node:tls';
 import { connect } from 'fulcrum-client';
 import { startDevCluster } from 'fulcrum-client/testing';
-import { cluster, PATIENT, PROGRAM, until } from './support.js';
+import { cluster, PACKAGE, PATIENT, Proxy, until } from './support.js';
 
 describe('connecting', { concurrency: true }, () => {
   it('rejects invalid and unsafe addresses', async () => {
@@ -30,14 +30,22 @@ describe('connecting', { concurrency: true }, () => {
     await assert.rejects(startDevCluster({ program: 'no-such-program' }), /set FULCRUM_PROGRAM/);
   });
 
-  it('uses TLS, verifies the router, and never falls back to plain text', async (t) => {
+  it('reaches an IPv6 address', async (t) => {
+    await using db = connect((await Proxy.start(t, { host: '::1' })).address, PATIENT);
+    assert.equal(await db.keyspace('plain').increment('ipv6'), 1n);
+  });
+
+  it('uses TLS below an intermediate authority, verifies the router, and never falls back to plain text', async (t) => {
     const folder = mkdtempSync(`${tmpdir()}/fulcrum-certs-`);
-    execFileSync(PROGRAM, ['cert', 'dev', '--dir', folder], { stdio: 'ignore' });
+    execFileSync('sh', [`${PACKAGE}/../certificates.sh`, folder], { stdio: 'ignore' });
     const secured = await startDevCluster({ args: ['--nodes', '1', '--tls', folder] });
     t.after(() => secured.stop().then(() => rmSync(folder, { recursive: true })));
     const [ca, cert, key] = ['ca.pem', 'client.pem', 'client.key'].map((name) => readFileSync(`${folder}/${name}`));
     const db = connect(secured.router, { ...PATIENT, tls: { ca, cert, key } });
     assert.equal(await (await db.createKeyspace('secret', { groups: 1, replicationFactor: 1 })).increment('n'), 1n);
+    const proxy = await Proxy.start(t, { host: '::1', router: secured.router });
+    await using overIpv6 = connect(proxy.address, { ...PATIENT, tls: { ca, cert, key } });
+    assert.equal(await overIpv6.keyspace('secret').increment('n'), 2n);
     const refused = [
       connect(secured.router, { timeoutMs: 1000, tls: { cert, key } }),
       connect(secured.router, { timeoutMs: 1000, tls: { ca, cert, key, servername: 'other' } }),

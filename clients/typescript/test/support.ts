@@ -61,11 +61,11 @@ export class Proxy {
   nextConnectionBytes = Infinity;
   private readonly sockets = new Set<net.Socket>();
 
-  static async start(t: TestContext): Promise<Proxy> {
+  static async start(t: TestContext, { host = '127.0.0.1', router = cluster.router } = {}): Promise<Proxy> {
     const proxy = new Proxy();
-    const server = net.createServer({ noDelay: true }, (socket) => proxy.serve(socket)).listen(0, '127.0.0.1');
+    const server = net.createServer({ noDelay: true }, (socket) => proxy.serve(socket, router)).listen(0, host);
     await once(server, 'listening');
-    proxy.address = `127.0.0.1:${(server.address() as net.AddressInfo).port}`;
+    proxy.address = `${net.isIPv6(host) ? `[${host}]` : host}:${(server.address() as net.AddressInfo).port}`;
     t.after(() => {
       proxy.cut();
       server.close();
@@ -79,10 +79,10 @@ export class Proxy {
     this.isMuted = false;
   }
 
-  private serve(client: net.Socket): void {
+  private serve(client: net.Socket, target: string): void {
     if (this.isDown) return void client.destroy();
     this.connections++;
-    const router = net.connect({ host: '127.0.0.1', port: Number(cluster.router.split(':')[1]), noDelay: true });
+    const router = net.connect({ host: '127.0.0.1', port: Number(target.split(':')[1]), noDelay: true });
     let left = this.nextConnectionBytes;
     this.nextConnectionBytes = Infinity;
     this.sockets.add(client);
