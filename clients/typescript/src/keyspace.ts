@@ -11,7 +11,7 @@ import { acquireUnlessNested, runUnder } from './nested-locks.js';
 import * as option from './options.js';
 import type { Deleted, DeleteOptions, DeleteRangeOptions, IncrementOptions, KeyRange } from './options.js';
 import type { BatchOptions, ExpiryOptions, PutOptions, ReadOptions, ScanOptions, WriteOptions } from './options.js';
-import type { Found, Requests, Write } from './requests.js';
+import { type Found, QUORUM_READ, type Requests, type Write } from './requests.js';
 import { checkOutsideTransaction } from './scope.js';
 import { rewriteInTransaction } from './transaction.js';
 import {
@@ -216,7 +216,10 @@ export class Keyspace<V = Buffer> {
     };
 
     for (let failures = 1; ; failures++) {
-      const found = await this.requests.get(encoded, deadline, options);
+      let found = await this.requests.get(encoded, deadline, options);
+      if (found.receipt.mode === 'leaderless' && found.receipt.achieved !== 'session') {
+        found = await this.requests.get(encoded, deadline, { ...options, ...QUORUM_READ });
+      }
       let written = await this.replace(found, await change(found.values), deadline, options);
       if (!written && found.receipt.mode !== 'async' && failures >= COMPARE_AND_SET_ATTEMPTS) {
         written = await rewriteInTransaction(this.requests, encoded, change, { begunAt, deadline, options });

@@ -31,7 +31,10 @@ export type Condition<V = Buffer> = 'absent' | 'exists' | { version: bigint | st
 export interface DeleteOptions<V = Buffer> extends CallOptions {
   /** Throws a `ConditionFailedError` instead of writing, unless this holds. Not in leaderless keyspaces. */
   if?: Condition<V>;
-  /** Leaderless: replaces only the values that this context covers. Default: those that the client has read. */
+  /**
+   * Leaderless: replaces only the values that this context covers. By default, a put replaces those that the client has
+   * read, and a delete reads the key first.
+   */
   context?: Uint8Array;
   /** Leaderless: replaces nothing, so that a put adds a sibling. */
   blind?: boolean;

@@ -19,8 +19,10 @@ type LockAction = Pick<v1.IWriteLockRequest, 'acquire' | 'renew' | 'release'>;
 type ScanRequest = v1.IScanRequest & { limit: number };
 type Page = { resumeToken: Uint8Array; receipts: v1.Receipt[] };
 
-/** The read before a leaderless write accepts `eventual`, because a write may need fewer replicas than a read. */
-const CONTEXT_READ: ReadOptions = { level: 'session', accept: ['eventual'] };
+/** A leaderless read from `read_quorum` replicas. A weaker one can miss a value, which a delete would then leave. */
+export const QUORUM_READ: ReadOptions = { level: 'session' };
+/** The read before a leaderless put accepts `eventual`, because a write may need fewer replicas than a read. */
+const READ_BEFORE_PUT: ReadOptions = { ...QUORUM_READ, accept: ['eventual'] };
 /** These errors mean that a causal context is outdated, or that the keyspace was created again in another mode. */
 const OUTDATED_CONTEXT_CODES = ['TOO_MANY_SIBLINGS', 'NOT_IN_MODE'];
 /** The limits of a router for the keys of one request, and for their size with the values. */
@@ -86,9 +88,25 @@ export class Requests {
     return { values: value ? [value] : siblings, context, receipt };
   }
 
-  /** Reads keys in as many requests as they need. The first `moment` keeps all later ones whole with it. */
   async getMany(keys: Buffer[], deadline: Deadline, options: BatchOptions): Promise<v1.Value[][]> {
     const values = new Array<v1.Value[]>(keys.length);
+    await this.readBatch(keys, deadline, options, 'retry', (position, { value, siblings }) => {
+      values[position] = value ? [value] : (siblings?.values ?? []);
+    });
+    return values;
+  }
+
+  /**
+   * Reads keys in as many requests as they need. The first `moment` keeps all later ones whole with it.
+   * `failedKeys` decides about the keys of a group that fails.
+   */
+  private async readBatch(
+    keys: Buffer[],
+    deadline: Deadline,
+    options: BatchOptions,
+    failedKeys: 'retry' | 'omit',
+    receive: (position: number, item: v1.BatchGetResponse.Item) => void,
+  ): Promise<void> {
     const history = new History();
     const failures = new Retries(deadline, this);
     let pending = partsOf(keys);
@@ -121,14 +139,14 @@ export class Requests {
       for (const receipt of response.receipts) isWhole = this.observeRead(receipt, options).whole && isWhole;
 
       const failed = new Map<number, v1.Error>();
-      response.items.forEach(({ value, siblings, error }, index) => {
+      response.items.forEach((item, index) => {
         this.session.takeContext(asked[index]!);
-        if (error) failed.set(positions[index]!, error);
-        else values[positions[index]!] = value ? [value] : (siblings?.values ?? []);
+        // `INVALID` marks the values that did not fit into the response.
+        if (!item.error) receive(positions[index]!, item);
+        else if (item.error.code === 'INVALID' || failedKeys === 'retry') failed.set(positions[index]!, item.error);
       });
       if (failed.size === 0) continue;
 
-      // `INVALID` marks the values that did not fit into the response.
       pending.unshift([...failed.keys()]);
       const errors = [...failed.values()];
       const error = errors.find(({ code }) => code !== 'INVALID');
@@ -138,18 +156,16 @@ export class Requests {
       // The moment can lack a group that has failed, so a whole batch starts again.
       if (isWhole) startAgain();
     }
-    return values;
   }
 
-  /** Applies one write. A leaderless put or delete without a context gets the last known one, or reads it first. */
+  /** Applies one write. A leaderless put or delete without a context gets the known one, or reads it first. */
   async write(
     write: Write,
     deadline: Deadline,
     options: CallOptions,
     history = new History(),
   ): ReturnType<Requests['writeOne']> {
-    // The write makes the known context obsolete, even if its response is lost.
-    const known = this.session.takeContext(write.key);
+    const known = this.takeKnownContext(write);
     if (write.condition || write.context || write.increment) return this.writeOne(write, deadline, options, history);
 
     const mode = this.session.mode || (await this.mode(deadline));
@@ -159,7 +175,7 @@ export class Requests {
       return result;
     }
 
-    const context = known ?? (await this.get(write.key, deadline, CONTEXT_READ)).context;
+    const context = known ?? (await this.get(write.key, deadline, readBefore(write))).context;
     this.session.takeContext(write.key);
     return this.writeOne({ ...write, context }, deadline, options, history).catch((error) => {
       if (!known || !hasCode(error, ...OUTDATED_CONTEXT_CODES)) throw error;
@@ -167,7 +183,16 @@ export class Requests {
     });
   }
 
-  /** Applies unconditional puts or deletes. Throws a `BatchError` if some of them fail. */
+  /**
+   * A write makes the known context obsolete, even if its response is lost. A delete never uses it, because a newer
+   * value would stay without a sign.
+   */
+  private takeKnownContext({ key, put }: Write): Buffer | undefined {
+    const known = this.session.takeContext(key);
+    return put ? known : undefined;
+  }
+
+  /** Applies unconditional puts, or else deletes. Throws a `BatchError` if some of them fail. */
   async writeMany(writes: Write[], deadline: Deadline, options: CallOptions, history = new History()): Promise<void> {
     if (writes.length === 0) return;
     if (writes.length > 1 && exceedsRequest(writes)) return this.writeInHalves(writes, deadline, options, history);
@@ -212,7 +237,7 @@ export class Requests {
       // One invalid write makes its group reject the others too.
       const isFinal = item?.outcome || (failure && !hasCode(failure, 'INVALID', ...OUTDATED_CONTEXT_CODES));
       if (isFinal) results.set(toBinary(write.key), failure);
-      // The single write tries this context, and reads the key if it is outdated.
+      // A single put tries this context, and reads the key if it is outdated.
       else this.session.rememberContext(write.key, write.context!);
     });
     if ([...results.values()].some(Boolean)) history.keepFailed();
@@ -225,21 +250,19 @@ export class Requests {
 
   /** Returns copies of writes with their known causal contexts, and reads the others. It omits those that fail. */
   private async withContexts(writes: Write[], deadline: Deadline): Promise<Write[]> {
-    const copies: Write[] = writes.map((write) => ({ ...write, context: this.session.takeContext(write.key) }));
+    const copies: Write[] = writes.map((write) => ({ ...write, context: this.takeKnownContext(write) }));
     const unknown = copies.filter(({ context }) => !context);
     if (unknown.length === 0) return copies;
 
     // A silent group must leave time for the writes of the others.
-    const retries = new Retries(new Deadline(deadline.leftMs / 2, deadline.signal), this, new History());
+    const half = new Deadline(deadline.leftMs / 2, deadline.signal);
     const keys = unknown.map(({ key }) => key);
-    const batchGet = { keyspace: this.keyspace, keys, options: this.readOptions(CONTEXT_READ) };
-    // After an error, the single writes report its cause.
-    const answer = await this.core.callKeys({ batchGet }, retries).catch(() => undefined);
-
-    for (const receipt of answer?.batchGet!.receipts ?? []) this.session.observe(receipt);
-    answer?.batchGet!.items.forEach(({ context, error }, index) => {
-      if (!error) unknown[index]!.context = context;
+    const reading = this.readBatch(keys, half, readBefore(unknown[0]!), 'omit', (position, { context }) => {
+      // A slice would keep all values of the response in memory.
+      unknown[position]!.context = Buffer.from(context);
     });
+    // After an error, the single writes report its cause.
+    await reading.catch(() => {});
     return copies.filter(({ context }) => context);
   }
 
@@ -406,6 +429,8 @@ export class Requests {
 
 /** Builds an operation from the fields that all writes share. */
 type Operation = (fields: Pick<v1.IPutRequest, 'keyspace' | 'idempotency' | 'session'>) => v1.IPipelineOp;
+
+const readBefore = ({ put }: Write) => (put ? READ_BEFORE_PUT : QUORUM_READ);
 
 /** Makes a request ask for the rows after a page. Returns false if the scan has ended. */
 function advanceScan(request: ScanRequest, page: v1.ScanPage): boolean {

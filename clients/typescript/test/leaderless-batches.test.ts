@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
-import { BatchError, connect, text } from 'fulcrum-client';
+import { BatchError, connect, DELETE_KEY, text } from 'fulcrum-client';
 import { v1 } from '#dist/wire.js';
 import { BUSY, scripted, UNKNOWN } from './scripted.js';
 import { cluster, db, PATIENT } from './support.js';
@@ -37,6 +37,15 @@ describe('a leaderless batch', () => {
     assert.deepEqual([error.errors[0]?.code, routers.arrivals.length], ['UNKNOWN', 8]);
   });
 
+  it('asks again for the contexts of values that did not fit', async (t) => {
+    const omitted = { error: { code: 'INVALID', action: v1.ErrorAction.ERROR_ACTION_FIX_REQUEST } };
+    const script = [GOT, read({}, omitted, omitted), read({}, {}), written(STORED, STORED, STORED)];
+    const { keyspace, routers } = await scripted(t, ...script);
+    await keyspace.get('other');
+    await keyspace.putMany(pairs('abc'));
+    assert.deepEqual([routers.arrivals.length, routers.batches.map(({ keys }) => keys.join())], [4, ['a,b,c', 'b,c']]);
+  });
+
   it('replaces only what the client has read', async (t) => {
     const mine = await db.createKeyspace('batch-contexts', { mode: 'leaderless', groups: 1, codec: text });
     const other = connect(cluster.router, PATIENT);
@@ -55,4 +64,19 @@ describe('a leaderless batch', () => {
       ['INVALID', undefined, ['last']],
     );
   });
+});
+
+it('a leaderless delete reads its context from a quorum, and accepts no weaker level', async (t) => {
+  const stale = { get: { ...GOT.get, receipt: { ...receipt, achieved: { eventual: {} } } } };
+  const script = [GOT, GOT, WRITTEN, GOT, read({}), written(STORED), stale, GOT, WRITTEN];
+  const { keyspace, routers } = await scripted(t, ...script);
+  await keyspace.get('a');
+  await keyspace.delete('a');
+  await keyspace.get('a');
+  await keyspace.deleteMany(['a']);
+  await keyspace.update('a', () => DELETE_KEY);
+
+  for (const request of [routers.gets[1], routers.batches[0], routers.gets[4]]) {
+    assert.deepEqual([Boolean(request!.options.consistency.session), request!.options.acceptable.length], [true, 0]);
+  }
 });

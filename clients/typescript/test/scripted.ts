@@ -42,6 +42,7 @@ function endWith(stream: http2.ServerHttp2Stream, { error }: typeof BUSY): void 
 /** Gives each request the next response of a script, and records its history. */
 class Routers {
   readonly histories: (v1.CallHistory | null)[] = [];
+  readonly gets: v1.GetRequest[] = [];
   readonly batches: v1.BatchGetRequest[] = [];
   /** The scans that have opened a stream. */
   readonly scans: v1.ScanRequest[] = [];
@@ -93,6 +94,7 @@ class Routers {
     for (const call of calls) {
       const { id, history } = call;
       this.arrivals.push(this.arrival(stream, (call as v1.PipelineOp).put?.idempotency));
+      if ('get' in call && call.get) this.gets.push(call.get);
       if ('batchGet' in call && call.batchGet) this.batches.push(call.batchGet);
       const answer = this.next(history);
       if (answer === LOST) return void stream.on('wantTrailers', () => stream.sendTrailers({})).end();
