@@ -165,8 +165,9 @@ export class Client implements AsyncDisposable {
   /**
    * Runs `work` as a strictly serializable transaction, and returns its result after the commit. `work` runs again
    * after a conflict, so it must have no other effects. If it throws, nothing is written.
-   * Inside another transaction of this client, the call joins that one, which commits both or neither. Other writes
-   * inside `work` throw an {@link InvalidError}, except in {@link outsideTransaction}.
+   * Inside `work`, plain writes and this call throw an {@link InvalidError}, and {@link Transaction.transact} joins.
+   * The transaction fails likewise if it writes a key without a condition, and `work` has read that key only outside
+   * `t`. {@link outsideTransaction} lifts these rules.
    * @throws {@link ConditionFailedError} if a condition or a bound does not hold.
    * @throws {@link LeaseLostError} if the lock of a fence was lost.
    * @throws {@link TransactionAbortedError} if conflicts last until the time limit.

@@ -12,7 +12,9 @@ import * as option from './options.js';
 import type { Deleted, DeleteOptions, DeleteRangeOptions, IncrementOptions, KeyRange } from './options.js';
 import type { BatchOptions, ExpiryOptions, PutOptions, ReadOptions, ScanOptions, WriteOptions } from './options.js';
 import { type Found, QUORUM_READ, type Requests, type Write } from './requests.js';
-import { checkOutsideTransaction } from './scope.js';
+import { type Coverage, covering } from './read-set.js';
+import { spanOf } from './scanned.js';
+import { checkOutsideTransaction, enclosing, noteKeys, noteRange } from './scope.js';
 import { rewriteInTransaction } from './transaction.js';
 import {
   checkCodec,
@@ -128,6 +130,7 @@ export class Keyspace<V = Buffer> {
   async get(key: Key, options: ReadOptions = NO_OPTIONS): Promise<Entry<V> | undefined> {
     options = checkOptions('get', options, option.READ);
     const encoded = copyKey(key);
+    noteKeys(this.name, [encoded]);
     const { values, receipt } = await this.requests.get(encoded, this.deadline(options), options);
     const found = onlyValue(encoded, values);
     return found && new Entry(this.codec, encoded, found, receipt);
@@ -140,6 +143,7 @@ export class Keyspace<V = Buffer> {
   async siblings(key: Key, options: ReadOptions = NO_OPTIONS): Promise<Siblings<V>> {
     options = checkOptions('siblings', options, option.READ);
     const encoded = copyKey(key);
+    noteKeys(this.name, [encoded]);
     const { values, context, receipt } = await this.requests.get(encoded, this.deadline(options), options);
     return { values: values.map((value) => new Row(this.codec, encoded, value)), context: bufferOf(context), receipt };
   }
@@ -267,6 +271,7 @@ export class Keyspace<V = Buffer> {
     check.list(keys, 'the keys of getMany');
     options = checkOptions('getMany', options, option.BATCH);
     const encoded = [...keys].map(copyKey);
+    noteKeys(this.name, encoded);
 
     const items = await this.requests.getMany(encoded, this.deadline(options), options);
     return encoded.map((key, index) => {
@@ -324,7 +329,12 @@ export class Keyspace<V = Buffer> {
     options = checkOptions('scan', options, option.SCAN);
     // The generator reads its arguments only in the loop.
     const copy = { ...options, ...option.rangeToWire(options), after: null };
-    return this.rows<V | undefined>(options.keysOnly ? NO_VALUES : this.codec, copy);
+    const rows = this.rows<V | undefined>(options.keysOnly ? NO_VALUES : this.codec, copy);
+    if (enclosing().length === 0) return rows;
+
+    const coverage: Coverage = { span: ['', ''] };
+    noteRange(this.name, coverage);
+    return covering(rows, spanOf(copy), copy, coverage);
   }
 
   /**
@@ -333,6 +343,7 @@ export class Keyspace<V = Buffer> {
    */
   async count(options: option.ReadRange & BatchOptions = NO_OPTIONS): Promise<number> {
     options = checkOptions('count', options, option.COUNT);
+    noteRange(this.name, { span: spanOf(option.rangeToWire(options)) });
     let count = 0;
     for await (const page of this.pages(options, { countOnly: true })) count += numberOf(page.count);
     return count;

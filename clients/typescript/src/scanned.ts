@@ -5,7 +5,8 @@ import type { v1 } from './wire.js';
 
 /** The first key of a range, and the first key after it, as binary strings. */
 export type Span = readonly [start: string, end: string];
-type Read = v1.IRangeRead & { keyspace: string; prefix: Buffer; start: Buffer; end: Buffer };
+type Bounds = { prefix: Buffer; start: Buffer; end: Buffer };
+type Read = v1.IRangeRead & Bounds & { keyspace: string };
 
 /** Stands for an open end. It lies above all keys and their successors. */
 const NO_END = '\xff'.repeat(4098);
@@ -20,6 +21,16 @@ function afterPrefix(prefix: string): string {
   let length = prefix.length;
   while (prefix[length - 1] === '\xff') length--;
   return length === 0 ? NO_END : prefix.slice(0, length - 1) + String.fromCharCode(prefix.charCodeAt(length - 1) + 1);
+}
+
+export function spanOf(bounds: Bounds): Span {
+  const prefix = toBinary(bounds.prefix);
+  return overlap([prefix, afterPrefix(prefix)], [toBinary(bounds.start), toBinary(bounds.end) || NO_END]);
+}
+
+/** The part of a range that a scan has covered when it reaches the key `last`. */
+export function spanThrough([start, end]: Span, last: Uint8Array, reverse?: boolean | null): Span {
+  return reverse ? [toBinary(last), end] : [start, `${toBinary(last)}\0`];
 }
 
 /** The stored rows of one keyspace. */
@@ -40,7 +51,7 @@ export class RangeScan {
     readonly read: Read,
   ) {
     const [prefix, start, end] = [toBinary(read.prefix), toBinary(read.start), toBinary(read.end)];
-    this.span = overlap([prefix, afterPrefix(prefix)], [start, end || NO_END]);
+    this.span = spanOf(read);
 
     // Unusual bounds always reach the servers, which can reject them.
     const isUsual = hasKeys(this.span) && [start, end].every((bound) => !bound || bound.startsWith(prefix));
@@ -63,11 +74,8 @@ export class RangeScan {
   }
 
   /** Records the response to `request`. A full page covers the part only up to its last key. */
-  add([start, end]: Span, limit: number, { rows }: v1.RangeRows): void {
-    if (rows.length === limit) {
-      const last = toBinary(rows.at(-1)!.key);
-      [start, end] = this.read.reverse ? [last, end] : [start, `${last}\0`];
-    }
+  add(part: Span, limit: number, { rows }: v1.RangeRows): void {
+    const [start, end] = rows.length === limit ? spanThrough(part, rows.at(-1)!.key, this.read.reverse) : part;
 
     const { scanned } = this;
     for (const { key, value } of rows) {

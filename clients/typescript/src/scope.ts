@@ -1,34 +1,33 @@
 // Which transaction's function the current code runs in. Timers and callbacks inherit that knowledge.
 //
-// | the code comes from                         | a transaction of the same client | any other write |
-// | ------------------------------------------- | -------------------------------- | --------------- |
-// | a running attempt                           | joins it                         | fails           |
-// | an ended attempt, while the outer call runs | fails                            | fails           |
-// | an outer call that has returned             | commits alone                    | is applied      |
+// Until the outer call has returned, the code cannot write plainly or start a transaction of the same client, and the
+// attempt notes its plain reads. Node does not tell an awaited call from that of a timer or listener, which would take
+// a result for a commit. A call therefore joins a transaction only through `t`.
 
 import { AsyncLocalStorage } from 'node:async_hooks';
 import * as check from './arguments.js';
 import type { Core } from './core.js';
-import type { Transaction } from './transaction.js';
+import type { Coverage, ReadSet } from './read-set.js';
 import { invalid } from './wire.js';
 
-/** @internal A call of `transact` that has joined no other. All its attempts share this object. */
+/** @internal A call of `Client.transact`. All its attempts share this object. */
 export type OuterCall = { hasReturned: boolean };
 
 /** @internal A run of a transaction's function, or of an inner function that has joined it. */
-export type Scope = { transaction: Transaction; core: Core; call: OuterCall; lastInnerCall?: Promise<unknown> };
+export interface Scope {
+  core: Core;
+  call: OuterCall;
+  /** What the attempt has read outside its transaction. All scopes of an attempt share it. */
+  plainReads: ReadSet;
+  lastInnerCall?: Promise<unknown>;
+}
 
 // A program can load the package twice, as an ES module and as CommonJS. Both copies must know the same scopes.
 const SCOPES = Symbol.for('fulcrum.scopes');
 const scopes = ((globalThis as { [SCOPES]?: AsyncLocalStorage<Scope[]> })[SCOPES] ??= new AsyncLocalStorage());
 
-/** Innermost first. */
-const enclosing = (): Scope[] => scopes.getStore()?.filter(({ call }) => !call.hasReturned) ?? [];
-
-/** @internal */
-export function currentScope(core: Core): Scope | undefined {
-  return enclosing().find((scope) => scope.core === core);
-}
+/** @internal Innermost first. */
+export const enclosing = (): Scope[] => scopes.getStore()?.filter(({ call }) => !call.hasReturned) ?? [];
 
 /** @internal */
 export function runInScope<T>(scope: Scope, work: () => T): T {
@@ -36,9 +35,10 @@ export function runInScope<T>(scope: Scope, work: () => T): T {
 }
 
 /**
- * Lets `work` write from inside a transaction's function, without being a part of that transaction. Its writes and
+ * Lets `work` read and write from inside a transaction's function, without being a part of that transaction. Its writes and
  * transactions are applied at once. They are applied again in each attempt, and stay if the transaction fails. The same
- * holds for the timers that `work` starts.
+ * holds for the timers that `work` starts. The transaction may write keys that `work` has read, although its commit
+ * does not check these reads.
  * @throws The error of `work`.
  * @example await outsideTransaction(() => stats.increment('attempts'));
  */
@@ -53,4 +53,19 @@ export function checkOutsideTransaction(): void {
   const reason = "a transaction's function writes outside its transaction, so each attempt would repeat the write";
   const advice = 'write through `t`, as in t.put(keyspace, key, value), or use outsideTransaction(() => ...)';
   throw invalid(`${reason}; nothing was applied; ${advice}`);
+}
+
+/** @internal Notes a read on the enclosing attempts. A transaction passes its own `plainReads` as `except`. */
+export function noteKeys(keyspace: string, keys: Buffer[], except?: ReadSet): void {
+  for (const { plainReads } of enclosing()) {
+    if (plainReads === except) continue;
+    for (const key of keys) plainReads.addKey(keyspace, key);
+  }
+}
+
+/** @internal Like `noteKeys`, for a range. */
+export function noteRange(keyspace: string, coverage: Coverage, except?: ReadSet): void {
+  for (const { plainReads } of enclosing()) {
+    if (plainReads !== except) plainReads.addRange(keyspace, coverage);
+  }
 }

@@ -13,6 +13,7 @@ export type KeyState = { keyspace: string; key: Buffer; observed?: v1.Observed; 
 
 export const isIncrement = (step: Step) => step.by !== undefined;
 const isDelete = (step: Step) => !step.value && !isIncrement(step);
+export const hasBound = ({ steps }: KeyState) => steps.some(({ atLeast }) => atLeast !== undefined);
 export const isDeleted = ({ steps }: KeyState) => steps.slice(-1).some(isDelete);
 export const dependsOnStored = ({ steps }: KeyState) => !steps[0] || isIncrement(steps[0]);
 

@@ -11,11 +11,21 @@ import { copyKey, type Key, showKey, toBinary } from './keys.js';
 import type { Keyspace } from './keyspace.js';
 import { Lock } from './lease.js';
 import * as option from './options.js';
+import { ReadSet } from './read-set.js';
 import { Reader } from './reader.js';
 import type { Requests } from './requests.js';
-import { contains, fromBinary, RangeScan, ScannedRows, type Span } from './scanned.js';
-import { checkOutsideTransaction, currentScope, type OuterCall, runInScope, type Scope } from './scope.js';
-import { combineSteps, dependsOnStored, isDeleted, isIncrement, type KeyState, overlay, type Step } from './steps.js';
+import { contains, fromBinary, RangeScan, ScannedRows, type Span, spanThrough } from './scanned.js';
+import { checkOutsideTransaction, enclosing, noteKeys, noteRange, type OuterCall, runInScope } from './scope.js';
+import {
+  combineSteps,
+  dependsOnStored,
+  hasBound,
+  isDeleted,
+  isIncrement,
+  type KeyState,
+  overlay,
+  type Step,
+} from './steps.js';
 import { encodeValue, type Input, Row, Written } from './values.js';
 import * as wire from './wire.js';
 import { hasCode, v1 } from './wire.js';
@@ -78,6 +88,9 @@ export class Transaction {
   private readonly scanned = new Map<string, ScannedRows>();
   private readonly conditions: v1.CommitRequest.IKeyCondition[] = [];
   private readonly fences: v1.CommitRequest.IFence[] = [];
+  private readonly plainReads = new ReadSet();
+  /** The keys that the function has read through this handle, and those with a condition. */
+  private readonly checkedKeys = new ReadSet();
 
   /** The first error of a read. The function may have ignored it, but the attempt must not commit. */
   private failure?: unknown;
@@ -115,11 +128,18 @@ export class Transaction {
   }
 
   private async readKeys<V>(keyspace: Keyspace<V>, keys: readonly Key[]): Promise<(Row<V> | undefined)[]> {
-    this.use(keyspace);
+    const name = this.use(keyspace);
     check.list(keys, 'the keys of getMany');
     const states = [...keys].map((key) => this.state(keyspace, key));
 
-    await this.observe(states.filter(dependsOnStored));
+    const stored = states.filter(dependsOnStored);
+    for (const { key } of stored) this.checkedKeys.addKey(name, key);
+    noteKeys(
+      name,
+      stored.map(({ key }) => key),
+      this.plainReads,
+    );
+    await this.observe(stored);
     return states.map((state) => {
       const value = overlay(state, state.observed?.value);
       return value && copiedRow(keyspace, state.key, value);
@@ -142,6 +162,7 @@ export class Transaction {
     checkOptions('scan of a transaction', options, RANGE);
     const { limit = Infinity, reverse } = options;
     const scan = new RangeScan(this.scannedRows(name), { keyspace: name, ...option.rangeToWire(options), reverse });
+    if (limit === 0) return [];
 
     for (;;) {
       const rows: Row<V>[] = [];
@@ -150,7 +171,10 @@ export class Transaction {
         const value = rows.length < limit && overlay(state, scan.scanned.rows.get(toBinary(state.key)));
         if (value) rows.push(copiedRow(keyspace, state.key, value));
       }
-      if (!scan.unread || rows.length === limit) return rows;
+      if (!scan.unread || rows.length === limit) {
+        this.cover(name, rows.length === limit ? spanThrough(scan.span, rows.at(-1)!.key, reverse) : scan.span);
+        return rows;
+      }
 
       // Each buffered delete can remove a row of the response.
       const part = scan.unread;
@@ -179,8 +203,9 @@ export class Transaction {
     }
 
     // Only the bound of an increment needs a value. Each delete must hide its row before another scan can see it.
-    const keysOnly = ![...this.written].some(({ steps }) => steps.some(({ atLeast }) => atLeast !== undefined));
+    const keysOnly = ![...this.written].some(hasBound);
     const scan = new RangeScan(this.scannedRows(name), { keyspace: name, ...option.rangeToWire(range), keysOnly });
+    this.cover(name, scan.span);
     for (let deleted = 0; ;) {
       const remaining = this.knownKeys(name, scan.span).filter((state) => !isDeleted(state));
       for (const { key } of remaining) this.write(keyspace, key, {});
@@ -253,7 +278,9 @@ export class Transaction {
   require<V>(keyspace: Keyspace<V>, key: Key, must: option.Condition<NoInfer<V>>): void {
     const name = this.use(keyspace);
     const condition = option.conditionToWire<V>(keyspace.codec, must);
-    this.conditions.push({ keyspace: name, key: copyKey(key), condition });
+    const encoded = copyKey(key);
+    this.conditions.push({ keyspace: name, key: encoded, condition });
+    this.checkedKeys.addKey(name, encoded);
   }
 
   /**
@@ -270,13 +297,16 @@ export class Transaction {
     return this.written.size + this.conditions.length + this.fences.length === 0;
   }
 
-  /** @internal Runs inner calls one at a time. Two that read and write one key would otherwise lose an update. */
-  join<T>(outer: Scope, work: Work<T>): Promise<T> {
-    if (this.hasEnded) {
-      const reason = 'the call comes from an ended attempt of a running transaction, and would escape it';
-      const advice = 'await it inside the function, or use outsideTransaction(() => ...)';
-      throw wire.invalid(`${reason}; nothing was applied; ${advice}`);
-    }
+  /**
+   * Runs `work` as a part of this transaction, so that a function can take either a {@link Client} or `t`. Its result
+   * means no commit. Concurrent calls run one at a time, because two that read and write one key would lose an update.
+   * @throws The error of `work`. If `work` has written, nothing commits, even if the caller catches the error.
+   * @example const charge = (db: Client | Transaction) => db.transact((t) => t.increment(accounts, 'alice', -1));
+   */
+  async transact<T>(work: (t: Transaction) => T | Promise<T>): Promise<T> {
+    check.callback(work, 'the first argument of transact');
+    if (arguments.length > 1) throw new TypeError('transact of a transaction has no options; the outer call has them');
+    this.checkRunning();
 
     this.incompleteCalls++;
     const run = async () => {
@@ -289,8 +319,9 @@ export class Transaction {
       return result;
     };
 
-    const call = outer.lastInnerCall?.then(run) ?? run();
-    outer.lastInnerCall = call.catch(() => {});
+    const outer = enclosing().find(({ plainReads }) => plainReads === this.plainReads);
+    const call = outer?.lastInnerCall?.then(run) ?? run();
+    if (outer) outer.lastInnerCall = call.catch(() => {});
     return call;
   }
 
@@ -304,6 +335,7 @@ export class Transaction {
         throw wire.invalid('an inner transaction is still running, or failed after a write; await it without a catch');
       }
       if (this.written.size > 0 || this.deletesRange) this.reads.checkAwaited();
+      this.failure ??= this.findLostUpdate();
 
       // The client checks the bounds and expiries of increments that a put or delete has replaced.
       await this.observe(
@@ -346,7 +378,29 @@ export class Transaction {
   }
 
   private async enter<T>(work: Work<T>): Promise<T> {
-    return runInScope({ transaction: this, core: this.core, call: this.call }, () => work(this));
+    return runInScope({ core: this.core, call: this.call, plainReads: this.plainReads }, () => work(this));
+  }
+
+  /** Returns an error if a write can rest on a read that the commit does not check. */
+  private findLostUpdate(): InvalidError | undefined {
+    for (const state of this.written) {
+      const { keyspace, key } = state;
+      if (!this.plainReads.has(keyspace, key) || this.checkedKeys.has(keyspace, key) || hasBound(state)) continue;
+
+      const reason = `the transaction writes ${showKey(key)} in '${keyspace}', which its function has read outside it`;
+      const advice = 'read it with t.get(keyspace, key) or t.scan, or use outsideTransaction(() => ...)';
+      return wire.invalid(`${reason}, so a concurrent update could be lost; nothing was applied; ${advice}`);
+    }
+    return undefined;
+  }
+
+  private cover(keyspace: string, span: Span): void {
+    this.checkedKeys.addRange(keyspace, { span });
+    noteRange(keyspace, { span }, this.plainReads);
+  }
+
+  private checkRunning(): void {
+    if (this.hasEnded) throw wire.invalid('the function of the transaction has returned; await every call inside it');
   }
 
   /** Adds a keyspace to those whose sessions receive the receipts, and returns its name. */
@@ -354,7 +408,7 @@ export class Transaction {
     const requests = handle?.requests;
     if (!requests) throw check.wrongType('the first argument', 'a keyspace handle, as in t.get(keyspace, key)', handle);
     if (requests.core !== this.core) throw new TypeError('the handle must belong to the client of the transaction');
-    if (this.hasEnded) throw wire.invalid('the function of the transaction has returned; await every call inside it');
+    this.checkRunning();
     this.keyspaces.add(requests);
     return requests.keyspace;
   }
@@ -369,8 +423,7 @@ export class Transaction {
 
   private write(keyspace: { requests: Requests }, key: Key, step: Step): void {
     const state = this.state(keyspace, key);
-    const needsEarlier =
-      isIncrement(step) || step.keepExpiry || state.steps.some(({ atLeast }) => atLeast !== undefined);
+    const needsEarlier = isIncrement(step) || step.keepExpiry || hasBound(state);
     state.steps = needsEarlier ? [...state.steps, step] : [step];
     this.written.add(state);
     this.writeCount++;
@@ -501,10 +554,13 @@ export class Transaction {
   }
 }
 
-/** Runs attempts of `work` until one commits. Inside another transaction of the client, it joins that one. */
+/** Runs attempts of `work` until one commits. */
 export async function transact<T>(core: Core, work: Work<T>, options: CallOptions) {
-  const outer = currentScope(core);
-  if (outer) return outer.transaction.join(outer, work);
+  if (enclosing().some((scope) => scope.core === core)) {
+    const reason = "a transaction's function, or a callback that it has started, begins another transaction";
+    const advice = 'join with t.transact(...), or commit separately with outsideTransaction(() => ...)';
+    throw wire.invalid(`${reason}; nothing was applied; ${advice}`);
+  }
 
   const call = { hasReturned: false };
   try {
@@ -550,8 +606,7 @@ async function runAttempts<T>(core: Core, work: Work<T>, options: CallOptions, c
 }
 
 /**
- * Continues an update as a transaction with the age of the call. It joins no transaction of the
- * application, and none joins it.
+ * Continues an update as a transaction with the age of the call.
  *
  * After undefined, nothing was applied and compare-and-set must continue: the keyspace has no transactions any more, or
  * the attempts have used up the deadline or the maximum age of a transaction.

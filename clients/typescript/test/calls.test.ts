@@ -95,23 +95,24 @@ describe('keys', () => {
 
 describe('transactions', () => {
   it('commits inner calls with the outer one', async () => {
-    const charge = () =>
-      db.transact(async (t) => {
+    const charge = (outer: Pick<Transaction, 'transact'>) =>
+      outer.transact(async (t) => {
         const before = Number((await t.get(plain, 'inner'))?.value ?? 0);
         await sleep(5);
         t.put(plain, 'inner', `${before + 1}`);
       });
-    const fail = () => db.transact(() => charge().then(() => Promise.reject(new RangeError())));
-    await assert.rejects(fail(), RangeError);
+    const fail = (outer: Pick<Transaction, 'transact'>) =>
+      outer.transact((t) => charge(t).then(() => Promise.reject(new RangeError())));
+    await assert.rejects(fail(db), RangeError);
     await assert.rejects(
-      db.transact(() => fail().catch(() => {})),
+      db.transact((t) => fail(t).catch(() => {})),
       /inner transaction/,
     );
     await assert.rejects(
-      db.transact(() => void charge().catch(() => {})),
+      db.transact((t) => void charge(t).catch(() => {})),
       /inner transaction/,
     );
-    await db.transact(() => Promise.all([charge(), charge()]));
+    await db.transact((t) => Promise.all([charge(t), charge(t)]));
     assert.equal(await read('inner'), '2');
   });
 

@@ -4,6 +4,7 @@ import assert from 'node:assert/strict';
 import { EventEmitter, once } from 'node:events';
 import { createRequire } from 'node:module';
 import { describe, it } from 'node:test';
+import { setTimeout as sleep } from 'node:timers/promises';
 import { connect, outsideTransaction } from 'fulcrum-client';
 import { cluster, db, PACKAGE, PATIENT, plain, until } from './support.js';
 
@@ -33,14 +34,71 @@ describe("a transaction's function", () => {
 
   it('can write explicitly, also through the CommonJS copy of the package', async () => {
     const copy = createRequire(PACKAGE)('./cjs/dist/index.js');
-    const failing = db.transact(async () => {
+    const failing = db.transact(async (t) => {
       await outsideTransaction(() => Promise.all([plain.increment('scope/explicit'), add('scope/explicit')]));
       await copy.outsideTransaction(() => plain.increment('scope/explicit'));
-      await add('scope/explicit');
+      await t.transact((t) => t.increment(plain, 'scope/explicit'));
       throw new RangeError();
     });
     await assert.rejects(failing, RangeError);
     assert.equal(await read('scope/explicit'), '3');
+  });
+
+  it('lets no callback report a transaction that is lost with the attempt', async () => {
+    const starters: Record<string, (callback: () => void) => unknown> = {
+      timer: (callback) => setTimeout(callback),
+      promise: (callback) => sleep(1).then(callback),
+      listener: (callback) => new EventEmitter().once('event', callback).emit('event'),
+      signal: (callback) => process.once('SIGUSR2', callback).kill(process.pid, 'SIGUSR2'),
+    };
+    for (const [name, start] of Object.entries(starters)) {
+      const key = `scope/callback/${name}`;
+      let reported: string | undefined;
+      const failing = db.transact(async () => {
+        const call = new Promise((resolve) => start(() => resolve(add(key))));
+        reported = await call.then(
+          () => '1',
+          () => undefined,
+        );
+        throw new RangeError();
+      });
+      await assert.rejects(failing, RangeError);
+      assert.equal(await read(key), reported, name);
+    }
+  });
+
+  it('cannot write what it has read outside its transaction, and does not run again', async (t) => {
+    const key = 'scope/slip/b';
+    const other = connect(cluster.router, PATIENT);
+    t.after(() => other.close());
+    await plain.putMany(Object.entries({ 'scope/slip/a': '1', [key]: '1' }));
+    const firstRow = (reverse: boolean) => async () => {
+      for await (const row of plain.scan({ prefix: 'scope/slip/', reverse })) return row;
+      return undefined;
+    };
+    let runs = 0;
+    const writeAfter = (reading: () => Promise<unknown>) =>
+      db.transact(async (t) => {
+        runs++;
+        await reading();
+        t.increment(plain, key);
+      });
+
+    const slips = [
+      () => plain.withSession().siblings(key),
+      firstRow(true),
+      () => other.transact((t) => t.get(other.keyspace('plain'), key)),
+      () => other.transact((t) => t.scan(other.keyspace('plain'), { prefix: key })),
+    ];
+    for (const slip of slips) {
+      await assert.rejects(writeAfter(slip), { code: 'INVALID', message: /'plain'.*t\.get.*outsideTransaction/ });
+    }
+    assert.deepEqual([runs, await read(key)], [slips.length, '1']);
+
+    await writeAfter(firstRow(false));
+    await writeAfter(() => outsideTransaction(() => plain.get(key)));
+    await writeAfter(() => outsideTransaction(() => plain.scan({ prefix: key })).next());
+    assert.equal(await read(key), '4');
   });
 
   it('can hold a lock and a lease, which renew themselves', async () => {
@@ -78,7 +136,7 @@ describe("a transaction's function", () => {
       await (ending === 'fails' ? assert.rejects(outer, RangeError) : outer);
 
       const [joined, written] = (await callbacks[0]!) as PromiseRejectedResult[];
-      assert.match(joined!.reason.message, /would escape/);
+      assert.match(joined!.reason.message, /t\.transact/);
       assert.match(written!.reason.message, /outsideTransaction/);
       events.emit('returned');
       await callbacks[1];
