@@ -4,6 +4,7 @@ import * as check from './arguments.js';
 import { type Checks, checkOptions, NO_OPTIONS } from './arguments.js';
 import { type CallOptions, Core, Retries } from './core.js';
 import { Credentials, type SecurityOptions, type TlsOptions, variable } from './credentials.js';
+import type { Deadline } from './deadline.js';
 import { Keyspace } from './keyspace.js';
 import { Requests } from './requests.js';
 import { Router, Routers } from './routers.js';
@@ -29,7 +30,7 @@ export interface KeyspaceOptions<V> {
 /** The settings are those of `fulcrum keyspace create`, such as `groups` and `replicationFactor`. */
 export interface CreateKeyspaceOptions<V = Buffer> extends v1.IKeyspaceSpec, KeyspaceOptions<V>, CallOptions {
   mode?: Exclude<Mode, 'unspecified'>;
-  /** Accepts an existing keyspace of this name, whatever its settings are. */
+  /** Accepts an existing keyspace of this name, unless it can lose what one of the given settings would keep. */
   existOk?: boolean;
 }
 
@@ -129,25 +130,38 @@ export class Client implements AsyncDisposable {
 
   /**
    * Creates a keyspace and returns its handle.
-   * @throws {@link InvalidError} if a setting is invalid, or the keyspace exists and `existOk` is not set.
+   * @throws {@link InvalidError} if a setting is invalid, or the keyspace exists and `existOk` does not accept it.
    * @throws {@link UnavailableError}, {@link UnknownOutcomeError} or {@link AbortError}, like every write.
    * @example const shop = await db.createKeyspace('shop', { mode: 'raft', existOk: true });
    */
   async createKeyspace<V = Buffer>(name: string, options: CreateKeyspaceOptions<V> = NO_OPTIONS): Promise<Keyspace<V>> {
     options = checkOptions<Omit<typeof options, '$unknowns'>>('createKeyspace', options, CREATE);
     const keyspace = this.keyspace(name, { codec: options.codec });
-    const mayRepeat = () => Boolean(options.existOk);
-    const retries = new Retries(this.core.deadline(options), { mayRepeat });
-
-    const found = await this.core.unary(rpc.createKeyspace, { name, spec: options }, retries).catch((error) => {
-      if (!options.existOk || !hasCode(error, 'INVALID', 'UNKNOWN', 'PERMISSION_DENIED')) throw error;
-
-      // The keyspace may exist despite these errors. If it does not, the first error tells more.
-      return keyspace.requests.describe(retries.deadline).catch(() => Promise.reject(error));
-    });
-
+    const deadline = this.core.deadline(options);
+    const found = await (options.existOk ? this.ensure(name, options, deadline) : this.create(name, options, deadline));
     keyspace.requests.session.mode = found.options.mode;
     return keyspace;
+  }
+
+  private create(name: string, spec: v1.IKeyspaceSpec, deadline: Deadline, mayRepeat = false): Promise<v1.Keyspace> {
+    return this.core.unary(rpc.createKeyspace, { name, spec }, new Retries(deadline, { mayRepeat: () => mayRepeat }));
+  }
+
+  private async ensure(name: string, spec: v1.IKeyspaceSpec, deadline: Deadline): Promise<v1.Keyspace> {
+    const lookUp = () => this.core.unary(rpc.getKeyspace, { name, required: spec }, new Retries(deadline));
+    try {
+      return await lookUp();
+    } catch (error) {
+      if (!hasCode(error, 'UNKNOWN_KEYSPACE')) throw error;
+    }
+
+    try {
+      return await this.create(name, spec, deadline, true);
+    } catch (error) {
+      if (!hasCode(error, 'INVALID', 'UNKNOWN', 'PERMISSION_DENIED')) throw error;
+      // Another call may have created the keyspace. Unless that one is too weak, the first error tells more.
+      return lookUp().catch((second) => Promise.reject(hasCode(second, 'INVALID') ? second : error));
+    }
   }
 
   /**

@@ -18,6 +18,14 @@ const text = (found: { value?: Buffer } | undefined) => (found ? `${found.value 
 const rowsOf = (rows: Row[]) => ({ keys: rows.map(({ key }) => `${key}`), values: rows.map(text) });
 const lockOf = (lock: Lock | undefined) => ({ acquired: lock !== undefined, token: lock?.token });
 
+function unpadded(value: string | null, size: number | undefined): string | null {
+  if (value === null || size === undefined) return value;
+  assert.equal(value.length, size);
+  return value.replace(/\.+$/, '');
+}
+
+const camelCase = (name: string) => name.replace(/_(.)/g, (_, letter) => letter.toUpperCase());
+
 async function scanned(scan: AsyncIterable<Row>): Promise<Json> {
   const rows = [];
   for await (const row of scan) rows.push(row);
@@ -82,7 +90,8 @@ class Scenario {
   private async step(written: Json, t: Transaction | undefined): Promise<void> {
     const step = Object.fromEntries(Object.entries(written).map(([name, value]) => [name, this.resolved(value)]));
     const keyspace = clients[(step.client ?? 1) - 1]!.keyspace(step.in ?? 'main');
-    const result = await (t ? this.inTransaction(step, keyspace, t) : this.call(step, keyspace).catch(failure));
+    const call = t && !step.plain ? this.inTransaction(step, keyspace, t) : this.call(step, keyspace).catch(failure);
+    const result = await call;
     const context = `${JSON.stringify(written)} returned ${result.message ?? Object.values(result)}`;
     assert.equal(result.error, step.expect?.error, context);
     for (const [field, expected] of Object.entries<any>(step.expect ?? {})) {
@@ -94,7 +103,8 @@ class Scenario {
   }
 
   private async inTransaction(step: Json, keyspace: Keyspace, t: Transaction): Promise<Json> {
-    const options = optionsOf(step);
+    const { if: condition, ...options } = optionsOf(step);
+    if (condition) t.require(keyspace, step.key, condition);
     if (step.do === 'get') return { value: text(await t.get(keyspace, step.key)) };
     if (step.do === 'scan') return rowsOf(await t.scan(keyspace, options));
     if (step.do === 'delete_range') return { deleted: await t.deleteRange(keyspace, options) };
@@ -126,8 +136,21 @@ class Scenario {
       put: () => keyspace.put(key, step.value, options).then(writtenOf),
       delete: () => keyspace.delete(key, options).then(writtenOf),
       increment: async () => ({ applied: true, counter: await keyspace.increment(key, step.by, options) }),
-      get_many: async () => withWhole({ values: (await keyspace.getMany(step.keys, reading)).map(text) }),
-      put_many: () => keyspace.putMany(Object.entries(step.values), options),
+      get_many: async () => {
+        const rows = await keyspace.getMany(step.keys, reading);
+        return withWhole({ values: rows.map((row) => unpadded(text(row), step.size)) });
+      },
+      put_many: () => {
+        const values = Object.entries<string>(step.values);
+        return keyspace.putMany(
+          values.map(([key, value]) => [key, value.padEnd(step.size ?? 0, '.')]),
+          options,
+        );
+      },
+      ensure_keyspace: async () => {
+        const spec = Object.entries(step.options).map(([name, value]) => [camelCase(name), value]);
+        await db.createKeyspace(keyspace.name, { ...Object.fromEntries(spec), existOk: true });
+      },
       delete_many: () => keyspace.deleteMany(step.keys),
       count: async () => ({ count: await keyspace.count(options) }),
       delete_range: () => keyspace.deleteRange(options),
