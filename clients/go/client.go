@@ -22,6 +22,7 @@ import (
 	pb "fulcrum.example/fulcrum/fulcrumpb"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/protobuf/proto"
 )
 
 // Receipt states which consistency level a response achieved, and which replica answered. Concurrent calls can
@@ -132,21 +133,28 @@ func (c *Client) CreateKeyspace(ctx context.Context, name string, spec *Keyspace
 	return c.createKeyspace(ctx, name, spec, never)
 }
 
-// EnsureKeyspace is like [Client.CreateKeyspace], but accepts an existing keyspace, whatever its settings are.
+// EnsureKeyspace is like [Client.CreateKeyspace], but accepts an existing keyspace. It fails with [ErrInvalid] if that
+// keyspace can lose what a field of the spec would keep. Nil fields are not compared.
 func (c *Client) EnsureKeyspace(ctx context.Context, name string, spec *KeyspaceSpec) (*Keyspace[[]byte], error) {
 	ctx, cancel := c.limit(ctx)
 	defer cancel()
-	handle, err := c.createKeyspace(ctx, name, spec, always)
-	if !hasCode(err, "INVALID", "UNKNOWN", "PERMISSION_DENIED") {
+	lookUp := &pb.GetKeyspaceRequest{Name: name, Required: spec}
+	handle, err := c.handleOf(ctx, &retries{}, "Admin/GetKeyspace", lookUp)
+	if !hasCode(err, "UNKNOWN_KEYSPACE") {
 		return handle, err
 	}
 
-	// The keyspace may exist despite these errors. If it does not, the first error tells more.
-	handle = c.Keyspace(name)
-	if _, missing := handle.describe(ctx); missing != nil {
-		return nil, err
+	handle, createErr := c.createKeyspace(ctx, name, spec, always)
+	if !hasCode(createErr, "INVALID", "UNKNOWN", "PERMISSION_DENIED") {
+		return handle, createErr
 	}
-	return handle, nil
+
+	// Another call may have created the keyspace. Unless that one is too weak, the first error tells more.
+	handle, err = c.handleOf(ctx, &retries{}, "Admin/GetKeyspace", lookUp)
+	if err != nil && !hasCode(err, "INVALID") {
+		return nil, createErr
+	}
+	return handle, err
 }
 
 func (c *Client) createKeyspace(
@@ -157,13 +165,18 @@ func (c *Client) createKeyspace(
 	if spec == nil {
 		spec = &KeyspaceSpec{}
 	}
+	request := &pb.CreateKeyspaceRequest{Name: name, Spec: spec}
+	return c.handleOf(ctx, &retries{mayRepeat: mayRepeat}, "Admin/CreateKeyspace", request)
+}
 
-	request, created := &pb.CreateKeyspaceRequest{Name: name, Spec: spec}, &pb.Keyspace{}
-	if err := c.unary(ctx, &retries{mayRepeat: mayRepeat}, "Admin/CreateKeyspace", request, created); err != nil {
+// handleOf makes a call that returns a keyspace.
+func (c *Client) handleOf(ctx context.Context, r *retries, method string, request proto.Message) (*Keyspace[[]byte], error) {
+	found := &pb.Keyspace{}
+	if err := c.unary(ctx, r, method, request, found); err != nil {
 		return nil, err
 	}
-	handle := c.Keyspace(name)
-	handle.setMode(created.GetOptions().GetMode())
+	handle := c.Keyspace(found.Name)
+	handle.setMode(found.GetOptions().GetMode())
 	return handle, nil
 }
 

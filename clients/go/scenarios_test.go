@@ -25,8 +25,8 @@ type object = map[string]any
 type step struct {
 	Do, In, Name, Save, Key, Value, Add, Holder string
 	Prefix, Start, End, After, Snapshot         string
-	Client, Limit, Count                        int
-	Reverse, Blind, Eventually                  bool
+	Client, Limit, Count, Size                  int
+	Reverse, Blind, Eventually, Plain           bool
 	KeysOnly                                    bool   `json:"keys_only"`
 	KeepExpiry                                  bool   `json:"keep_expiry"`
 	AllowTorn                                   bool   `json:"allow_torn"`
@@ -38,6 +38,7 @@ type step struct {
 	Accept                                      []any
 	Keys, Keyspaces                             []string
 	Values                                      map[string]string
+	Options                                     *fulcrum.KeyspaceSpec
 	Steps, Meanwhile                            []object
 	Expect                                      object
 }
@@ -120,6 +121,9 @@ func (s scenario) step(ctx context.Context, current step, tx *fulcrum.Tx) error 
 	client := s.clients[max(current.Client, 1)-1]
 	keyspace := fulcrum.Typed(client.Keyspace(cmp.Or(current.In, "main")), fulcrum.Text)
 
+	if current.Plain {
+		tx = nil
+	}
 	var result object
 	var err error
 	if tx != nil {
@@ -277,6 +281,20 @@ func valuesResult(entries []*fulcrum.Entry[string], err error) (object, error) {
 	return object{"values": values}, err
 }
 
+// unpad checks the size of the values, and removes their padding.
+func unpad(entries []*fulcrum.Entry[string], size int) error {
+	for _, entry := range entries {
+		if entry == nil || size == 0 {
+			continue
+		}
+		if len(entry.Value) != size {
+			return fmt.Errorf("the value of %s has %d bytes", entry.Key, len(entry.Value))
+		}
+		entry.Value = strings.TrimRight(entry.Value, ".")
+	}
+	return nil
+}
+
 func collect[V any](scan iter.Seq2[fulcrum.Entry[V], error]) (entries []fulcrum.Entry[V], _ error) {
 	for entry, err := range scan {
 		if err != nil {
@@ -311,7 +329,12 @@ func (s scenario) callInTransaction(
 	case "scan":
 		return rowsResult(keyspace.Scan(ctx, current.keys()))
 	case "put":
-		return nil, keyspace.Put(current.Key, current.Value, current.writeOptions()...)
+		options := current.writeOptions()
+		if current.If != nil {
+			check(keyspace.Require(current.Key, options[len(options)-1]))
+			options = options[:len(options)-1]
+		}
+		return nil, keyspace.Put(current.Key, current.Value, options...)
 	case "delete":
 		return nil, keyspace.Delete(current.Key)
 	case "delete_range":
@@ -350,8 +373,14 @@ func (s scenario) call(
 		exists, err := keyspace.Touch(ctx, key, current.ttl())
 		return object{"exists": exists}, err
 	case "get_many":
-		return withWhole(valuesResult(keyspace.GetMany(reading, current.Keys, current.readOptions()...)))
+		entries, err := keyspace.GetMany(reading, current.Keys, current.readOptions()...)
+		return withWhole(valuesResult(entries, cmp.Or(err, unpad(entries, current.Size))))
+	case "ensure_keyspace":
+		return nil, errOf(client.EnsureKeyspace(ctx, current.In, current.Options))
 	case "put_many":
+		for key, value := range current.Values {
+			current.Values[key] += strings.Repeat(".", max(current.Size-len(value), 0))
+		}
 		return nil, keyspace.PutMany(ctx, current.Values, current.writeOptions()...)
 	case "delete_many":
 		return nil, keyspace.DeleteMany(ctx, current.Keys)
@@ -387,16 +416,16 @@ func (s scenario) call(
 	return s.callByName(ctx, current, keyspace)
 }
 
-func (s scenario) transact(outside context.Context, current step, client *fulcrum.Client) (object, error) {
+func (s scenario) transact(ctx context.Context, current step, client *fulcrum.Client) (object, error) {
 	attempts := 0
-	err := client.Transact(outside, func(ctx context.Context, tx *fulcrum.Tx) error {
+	err := client.Transact(ctx, func(ctx context.Context, tx *fulcrum.Tx) error {
 		if err := s.run(ctx, current.Steps, tx); err != nil {
 			return err
 		}
 		if attempts++; attempts > 1 {
 			return nil
 		}
-		return s.run(outside, current.Meanwhile, nil)
+		return s.run(fulcrum.OutsideTransaction(ctx), current.Meanwhile, nil)
 	})
 	return object{"applied": true, "attempts": attempts}, err
 }

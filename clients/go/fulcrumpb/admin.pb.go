@@ -930,8 +930,11 @@ func (x *ListKeyspacesResponse) GetKeyspaces() []*Keyspace {
 }
 
 type GetKeyspaceRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The call fails with `INVALID` if the keyspace can lose what one of these options would keep. Absent options are not
+	// compared.
+	Required      *KeyspaceSpec `protobuf:"bytes,2,opt,name=required,proto3" json:"required,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -971,6 +974,13 @@ func (x *GetKeyspaceRequest) GetName() string {
 		return x.Name
 	}
 	return ""
+}
+
+func (x *GetKeyspaceRequest) GetRequired() *KeyspaceSpec {
+	if x != nil {
+		return x.Required
+	}
+	return nil
 }
 
 type DropKeyspaceRequest struct {
@@ -6011,9 +6021,10 @@ const file_fulcrum_v1_admin_proto_rawDesc = "" +
 	"\x04spec\x18\x02 \x01(\v2\x18.fulcrum.v1.KeyspaceSpecR\x04spec\"\x16\n" +
 	"\x14ListKeyspacesRequest\"K\n" +
 	"\x15ListKeyspacesResponse\x122\n" +
-	"\tkeyspaces\x18\x01 \x03(\v2\x14.fulcrum.v1.KeyspaceR\tkeyspaces\"(\n" +
+	"\tkeyspaces\x18\x01 \x03(\v2\x14.fulcrum.v1.KeyspaceR\tkeyspaces\"^\n" +
 	"\x12GetKeyspaceRequest\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\"?\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x124\n" +
+	"\brequired\x18\x02 \x01(\v2\x18.fulcrum.v1.KeyspaceSpecR\brequired\"?\n" +
 	"\x13DropKeyspaceRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05force\x18\x02 \x01(\bR\x05force\"\x16\n" +
@@ -6605,109 +6616,110 @@ var file_fulcrum_v1_admin_proto_depIdxs = []int32{
 	2,  // 6: fulcrum.v1.CreateKeyspaceRequest.spec:type_name -> fulcrum.v1.KeyspaceSpec
 	2,  // 7: fulcrum.v1.AlterKeyspaceRequest.spec:type_name -> fulcrum.v1.KeyspaceSpec
 	3,  // 8: fulcrum.v1.ListKeyspacesResponse.keyspaces:type_name -> fulcrum.v1.Keyspace
-	66, // 9: fulcrum.v1.StatusResponse.nodes:type_name -> fulcrum.v1.StatusResponse.Node
-	67, // 10: fulcrum.v1.StatusResponse.groups:type_name -> fulcrum.v1.StatusResponse.Group
-	64, // 11: fulcrum.v1.StatusResponse.placement:type_name -> fulcrum.v1.StatusResponse.Placement
-	84, // 12: fulcrum.v1.StatusResponse.failovers:type_name -> fulcrum.v1.Failover
-	63, // 13: fulcrum.v1.StatusResponse.unreadable_keyspaces:type_name -> fulcrum.v1.StatusResponse.UnreadableKeyspace
-	62, // 14: fulcrum.v1.StatusResponse.processes:type_name -> fulcrum.v1.StatusResponse.Process
-	85, // 15: fulcrum.v1.StatusResponse.metadata_space:type_name -> fulcrum.v1.DiskSpace
-	61, // 16: fulcrum.v1.StatusResponse.metadata_members:type_name -> fulcrum.v1.StatusResponse.MetadataMember
-	55, // 17: fulcrum.v1.StatusResponse.verdict:type_name -> fulcrum.v1.StatusResponse.Verdict
-	57, // 18: fulcrum.v1.StatusResponse.routers:type_name -> fulcrum.v1.StatusResponse.Router
-	58, // 19: fulcrum.v1.StatusResponse.clients:type_name -> fulcrum.v1.StatusResponse.Clients
-	60, // 20: fulcrum.v1.StatusResponse.hot_keys:type_name -> fulcrum.v1.StatusResponse.HotKey
-	49, // 21: fulcrum.v1.StatusResponse.quotas:type_name -> fulcrum.v1.StatusResponse.QuotasEntry
-	50, // 22: fulcrum.v1.StatusResponse.quota_used_bytes:type_name -> fulcrum.v1.StatusResponse.QuotaUsedBytesEntry
-	51, // 23: fulcrum.v1.StatusResponse.survival:type_name -> fulcrum.v1.StatusResponse.SurvivalEntry
-	52, // 24: fulcrum.v1.StatusResponse.tls_peers:type_name -> fulcrum.v1.StatusResponse.TlsPeers
-	74, // 25: fulcrum.v1.Traffic.hot_slots:type_name -> fulcrum.v1.Traffic.Slot
-	75, // 26: fulcrum.v1.ClusterMap.nodes:type_name -> fulcrum.v1.ClusterMap.Node
-	76, // 27: fulcrum.v1.ClusterMap.keyspaces:type_name -> fulcrum.v1.ClusterMap.Keyspace
-	77, // 28: fulcrum.v1.ClusterMap.groups:type_name -> fulcrum.v1.ClusterMap.Group
-	78, // 29: fulcrum.v1.FailoverReportResponse.certificates:type_name -> fulcrum.v1.FailoverReportResponse.Certificate
-	39, // 30: fulcrum.v1.Token.rights:type_name -> fulcrum.v1.TokenRight
-	39, // 31: fulcrum.v1.CreateTokenRequest.rights:type_name -> fulcrum.v1.TokenRight
-	38, // 32: fulcrum.v1.CreateTokenResponse.token:type_name -> fulcrum.v1.Token
-	38, // 33: fulcrum.v1.ListTokensResponse.tokens:type_name -> fulcrum.v1.Token
-	39, // 34: fulcrum.v1.SetTokenRightsRequest.rights:type_name -> fulcrum.v1.TokenRight
-	54, // 35: fulcrum.v1.StatusResponse.SurvivalEntry.value:type_name -> fulcrum.v1.StatusResponse.Survival
-	53, // 36: fulcrum.v1.StatusResponse.TlsPeers.expiring_certificates:type_name -> fulcrum.v1.StatusResponse.ClientCertificate
-	56, // 37: fulcrum.v1.StatusResponse.Verdict.problems:type_name -> fulcrum.v1.StatusResponse.Problem
-	59, // 38: fulcrum.v1.StatusResponse.Clients.tokens:type_name -> fulcrum.v1.StatusResponse.Client
-	59, // 39: fulcrum.v1.StatusResponse.Clients.addresses:type_name -> fulcrum.v1.StatusResponse.Client
-	25, // 40: fulcrum.v1.StatusResponse.Process.release:type_name -> fulcrum.v1.Release
-	72, // 41: fulcrum.v1.StatusResponse.Placement.rebuilds:type_name -> fulcrum.v1.StatusResponse.Placement.Rebuild
-	73, // 42: fulcrum.v1.StatusResponse.Placement.draining:type_name -> fulcrum.v1.StatusResponse.Placement.Draining
-	71, // 43: fulcrum.v1.StatusResponse.Placement.scales:type_name -> fulcrum.v1.StatusResponse.Placement.Scale
-	70, // 44: fulcrum.v1.StatusResponse.Placement.moves:type_name -> fulcrum.v1.StatusResponse.Placement.Move
-	85, // 45: fulcrum.v1.StatusResponse.Node.disk:type_name -> fulcrum.v1.DiskSpace
-	65, // 46: fulcrum.v1.StatusResponse.Node.disk_use:type_name -> fulcrum.v1.StatusResponse.DiskUse
-	25, // 47: fulcrum.v1.StatusResponse.Node.release:type_name -> fulcrum.v1.Release
-	80, // 48: fulcrum.v1.StatusResponse.Group.mode:type_name -> fulcrum.v1.Mode
-	68, // 49: fulcrum.v1.StatusResponse.Group.replicas:type_name -> fulcrum.v1.StatusResponse.Replica
-	0,  // 50: fulcrum.v1.StatusResponse.Group.state:type_name -> fulcrum.v1.GroupState
-	86, // 51: fulcrum.v1.StatusResponse.Replica.role:type_name -> fulcrum.v1.Role
-	14, // 52: fulcrum.v1.StatusResponse.Replica.traffic:type_name -> fulcrum.v1.Traffic
-	69, // 53: fulcrum.v1.StatusResponse.Replica.history:type_name -> fulcrum.v1.StatusResponse.History
-	1,  // 54: fulcrum.v1.ClusterMap.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
-	87, // 55: fulcrum.v1.FailoverReportResponse.Certificate.promotion:type_name -> fulcrum.v1.LogPosition
-	79, // 56: fulcrum.v1.FailoverReportResponse.Certificate.entries:type_name -> fulcrum.v1.FailoverReportResponse.LostEntry
-	87, // 57: fulcrum.v1.FailoverReportResponse.Certificate.common:type_name -> fulcrum.v1.LogPosition
-	87, // 58: fulcrum.v1.FailoverReportResponse.LostEntry.position:type_name -> fulcrum.v1.LogPosition
-	88, // 59: fulcrum.v1.FailoverReportResponse.LostEntry.writes:type_name -> fulcrum.v1.Write
-	89, // 60: fulcrum.v1.FailoverReportResponse.LostEntry.idempotency:type_name -> fulcrum.v1.IdempotencyKey
-	5,  // 61: fulcrum.v1.Admin.CreateKeyspace:input_type -> fulcrum.v1.CreateKeyspaceRequest
-	7,  // 62: fulcrum.v1.Admin.ListKeyspaces:input_type -> fulcrum.v1.ListKeyspacesRequest
-	9,  // 63: fulcrum.v1.Admin.GetKeyspace:input_type -> fulcrum.v1.GetKeyspaceRequest
-	6,  // 64: fulcrum.v1.Admin.AlterKeyspace:input_type -> fulcrum.v1.AlterKeyspaceRequest
-	4,  // 65: fulcrum.v1.Admin.ScaleKeyspace:input_type -> fulcrum.v1.ScaleKeyspaceRequest
-	10, // 66: fulcrum.v1.Admin.DropKeyspace:input_type -> fulcrum.v1.DropKeyspaceRequest
-	12, // 67: fulcrum.v1.Admin.Status:input_type -> fulcrum.v1.StatusRequest
-	47, // 68: fulcrum.v1.Admin.Advise:input_type -> fulcrum.v1.AdviseRequest
-	28, // 69: fulcrum.v1.Admin.WatchMap:input_type -> fulcrum.v1.WatchMapRequest
-	30, // 70: fulcrum.v1.Admin.FailoverReport:input_type -> fulcrum.v1.FailoverReportRequest
-	32, // 71: fulcrum.v1.Admin.CloseLosses:input_type -> fulcrum.v1.CloseLossesRequest
-	34, // 72: fulcrum.v1.Admin.Promote:input_type -> fulcrum.v1.PromoteRequest
-	36, // 73: fulcrum.v1.Admin.ForceStart:input_type -> fulcrum.v1.ForceStartRequest
-	15, // 74: fulcrum.v1.Admin.DrainNode:input_type -> fulcrum.v1.DrainNodeRequest
-	17, // 75: fulcrum.v1.Admin.RemoveNode:input_type -> fulcrum.v1.RemoveNodeRequest
-	19, // 76: fulcrum.v1.Admin.ReserveStop:input_type -> fulcrum.v1.ReserveStopRequest
-	21, // 77: fulcrum.v1.Admin.Placement:input_type -> fulcrum.v1.PlacementRequest
-	23, // 78: fulcrum.v1.Admin.RepairMetadata:input_type -> fulcrum.v1.RepairMetadataRequest
-	26, // 79: fulcrum.v1.Admin.FinalizeUpgrade:input_type -> fulcrum.v1.FinalizeUpgradeRequest
-	40, // 80: fulcrum.v1.Admin.CreateToken:input_type -> fulcrum.v1.CreateTokenRequest
-	42, // 81: fulcrum.v1.Admin.ListTokens:input_type -> fulcrum.v1.ListTokensRequest
-	44, // 82: fulcrum.v1.Admin.SetTokenRights:input_type -> fulcrum.v1.SetTokenRightsRequest
-	45, // 83: fulcrum.v1.Admin.RevokeToken:input_type -> fulcrum.v1.RevokeTokenRequest
-	3,  // 84: fulcrum.v1.Admin.CreateKeyspace:output_type -> fulcrum.v1.Keyspace
-	8,  // 85: fulcrum.v1.Admin.ListKeyspaces:output_type -> fulcrum.v1.ListKeyspacesResponse
-	3,  // 86: fulcrum.v1.Admin.GetKeyspace:output_type -> fulcrum.v1.Keyspace
-	3,  // 87: fulcrum.v1.Admin.AlterKeyspace:output_type -> fulcrum.v1.Keyspace
-	3,  // 88: fulcrum.v1.Admin.ScaleKeyspace:output_type -> fulcrum.v1.Keyspace
-	11, // 89: fulcrum.v1.Admin.DropKeyspace:output_type -> fulcrum.v1.DropKeyspaceResponse
-	13, // 90: fulcrum.v1.Admin.Status:output_type -> fulcrum.v1.StatusResponse
-	48, // 91: fulcrum.v1.Admin.Advise:output_type -> fulcrum.v1.AdviseResponse
-	29, // 92: fulcrum.v1.Admin.WatchMap:output_type -> fulcrum.v1.ClusterMap
-	31, // 93: fulcrum.v1.Admin.FailoverReport:output_type -> fulcrum.v1.FailoverReportResponse
-	33, // 94: fulcrum.v1.Admin.CloseLosses:output_type -> fulcrum.v1.CloseLossesResponse
-	35, // 95: fulcrum.v1.Admin.Promote:output_type -> fulcrum.v1.PromoteResponse
-	37, // 96: fulcrum.v1.Admin.ForceStart:output_type -> fulcrum.v1.ForceStartResponse
-	16, // 97: fulcrum.v1.Admin.DrainNode:output_type -> fulcrum.v1.DrainNodeResponse
-	18, // 98: fulcrum.v1.Admin.RemoveNode:output_type -> fulcrum.v1.RemoveNodeResponse
-	20, // 99: fulcrum.v1.Admin.ReserveStop:output_type -> fulcrum.v1.ReserveStopResponse
-	22, // 100: fulcrum.v1.Admin.Placement:output_type -> fulcrum.v1.PlacementSettings
-	24, // 101: fulcrum.v1.Admin.RepairMetadata:output_type -> fulcrum.v1.RepairMetadataResponse
-	27, // 102: fulcrum.v1.Admin.FinalizeUpgrade:output_type -> fulcrum.v1.FinalizeUpgradeResponse
-	41, // 103: fulcrum.v1.Admin.CreateToken:output_type -> fulcrum.v1.CreateTokenResponse
-	43, // 104: fulcrum.v1.Admin.ListTokens:output_type -> fulcrum.v1.ListTokensResponse
-	38, // 105: fulcrum.v1.Admin.SetTokenRights:output_type -> fulcrum.v1.Token
-	46, // 106: fulcrum.v1.Admin.RevokeToken:output_type -> fulcrum.v1.RevokeTokenResponse
-	84, // [84:107] is the sub-list for method output_type
-	61, // [61:84] is the sub-list for method input_type
-	61, // [61:61] is the sub-list for extension type_name
-	61, // [61:61] is the sub-list for extension extendee
-	0,  // [0:61] is the sub-list for field type_name
+	2,  // 9: fulcrum.v1.GetKeyspaceRequest.required:type_name -> fulcrum.v1.KeyspaceSpec
+	66, // 10: fulcrum.v1.StatusResponse.nodes:type_name -> fulcrum.v1.StatusResponse.Node
+	67, // 11: fulcrum.v1.StatusResponse.groups:type_name -> fulcrum.v1.StatusResponse.Group
+	64, // 12: fulcrum.v1.StatusResponse.placement:type_name -> fulcrum.v1.StatusResponse.Placement
+	84, // 13: fulcrum.v1.StatusResponse.failovers:type_name -> fulcrum.v1.Failover
+	63, // 14: fulcrum.v1.StatusResponse.unreadable_keyspaces:type_name -> fulcrum.v1.StatusResponse.UnreadableKeyspace
+	62, // 15: fulcrum.v1.StatusResponse.processes:type_name -> fulcrum.v1.StatusResponse.Process
+	85, // 16: fulcrum.v1.StatusResponse.metadata_space:type_name -> fulcrum.v1.DiskSpace
+	61, // 17: fulcrum.v1.StatusResponse.metadata_members:type_name -> fulcrum.v1.StatusResponse.MetadataMember
+	55, // 18: fulcrum.v1.StatusResponse.verdict:type_name -> fulcrum.v1.StatusResponse.Verdict
+	57, // 19: fulcrum.v1.StatusResponse.routers:type_name -> fulcrum.v1.StatusResponse.Router
+	58, // 20: fulcrum.v1.StatusResponse.clients:type_name -> fulcrum.v1.StatusResponse.Clients
+	60, // 21: fulcrum.v1.StatusResponse.hot_keys:type_name -> fulcrum.v1.StatusResponse.HotKey
+	49, // 22: fulcrum.v1.StatusResponse.quotas:type_name -> fulcrum.v1.StatusResponse.QuotasEntry
+	50, // 23: fulcrum.v1.StatusResponse.quota_used_bytes:type_name -> fulcrum.v1.StatusResponse.QuotaUsedBytesEntry
+	51, // 24: fulcrum.v1.StatusResponse.survival:type_name -> fulcrum.v1.StatusResponse.SurvivalEntry
+	52, // 25: fulcrum.v1.StatusResponse.tls_peers:type_name -> fulcrum.v1.StatusResponse.TlsPeers
+	74, // 26: fulcrum.v1.Traffic.hot_slots:type_name -> fulcrum.v1.Traffic.Slot
+	75, // 27: fulcrum.v1.ClusterMap.nodes:type_name -> fulcrum.v1.ClusterMap.Node
+	76, // 28: fulcrum.v1.ClusterMap.keyspaces:type_name -> fulcrum.v1.ClusterMap.Keyspace
+	77, // 29: fulcrum.v1.ClusterMap.groups:type_name -> fulcrum.v1.ClusterMap.Group
+	78, // 30: fulcrum.v1.FailoverReportResponse.certificates:type_name -> fulcrum.v1.FailoverReportResponse.Certificate
+	39, // 31: fulcrum.v1.Token.rights:type_name -> fulcrum.v1.TokenRight
+	39, // 32: fulcrum.v1.CreateTokenRequest.rights:type_name -> fulcrum.v1.TokenRight
+	38, // 33: fulcrum.v1.CreateTokenResponse.token:type_name -> fulcrum.v1.Token
+	38, // 34: fulcrum.v1.ListTokensResponse.tokens:type_name -> fulcrum.v1.Token
+	39, // 35: fulcrum.v1.SetTokenRightsRequest.rights:type_name -> fulcrum.v1.TokenRight
+	54, // 36: fulcrum.v1.StatusResponse.SurvivalEntry.value:type_name -> fulcrum.v1.StatusResponse.Survival
+	53, // 37: fulcrum.v1.StatusResponse.TlsPeers.expiring_certificates:type_name -> fulcrum.v1.StatusResponse.ClientCertificate
+	56, // 38: fulcrum.v1.StatusResponse.Verdict.problems:type_name -> fulcrum.v1.StatusResponse.Problem
+	59, // 39: fulcrum.v1.StatusResponse.Clients.tokens:type_name -> fulcrum.v1.StatusResponse.Client
+	59, // 40: fulcrum.v1.StatusResponse.Clients.addresses:type_name -> fulcrum.v1.StatusResponse.Client
+	25, // 41: fulcrum.v1.StatusResponse.Process.release:type_name -> fulcrum.v1.Release
+	72, // 42: fulcrum.v1.StatusResponse.Placement.rebuilds:type_name -> fulcrum.v1.StatusResponse.Placement.Rebuild
+	73, // 43: fulcrum.v1.StatusResponse.Placement.draining:type_name -> fulcrum.v1.StatusResponse.Placement.Draining
+	71, // 44: fulcrum.v1.StatusResponse.Placement.scales:type_name -> fulcrum.v1.StatusResponse.Placement.Scale
+	70, // 45: fulcrum.v1.StatusResponse.Placement.moves:type_name -> fulcrum.v1.StatusResponse.Placement.Move
+	85, // 46: fulcrum.v1.StatusResponse.Node.disk:type_name -> fulcrum.v1.DiskSpace
+	65, // 47: fulcrum.v1.StatusResponse.Node.disk_use:type_name -> fulcrum.v1.StatusResponse.DiskUse
+	25, // 48: fulcrum.v1.StatusResponse.Node.release:type_name -> fulcrum.v1.Release
+	80, // 49: fulcrum.v1.StatusResponse.Group.mode:type_name -> fulcrum.v1.Mode
+	68, // 50: fulcrum.v1.StatusResponse.Group.replicas:type_name -> fulcrum.v1.StatusResponse.Replica
+	0,  // 51: fulcrum.v1.StatusResponse.Group.state:type_name -> fulcrum.v1.GroupState
+	86, // 52: fulcrum.v1.StatusResponse.Replica.role:type_name -> fulcrum.v1.Role
+	14, // 53: fulcrum.v1.StatusResponse.Replica.traffic:type_name -> fulcrum.v1.Traffic
+	69, // 54: fulcrum.v1.StatusResponse.Replica.history:type_name -> fulcrum.v1.StatusResponse.History
+	1,  // 55: fulcrum.v1.ClusterMap.Keyspace.options:type_name -> fulcrum.v1.KeyspaceOptions
+	87, // 56: fulcrum.v1.FailoverReportResponse.Certificate.promotion:type_name -> fulcrum.v1.LogPosition
+	79, // 57: fulcrum.v1.FailoverReportResponse.Certificate.entries:type_name -> fulcrum.v1.FailoverReportResponse.LostEntry
+	87, // 58: fulcrum.v1.FailoverReportResponse.Certificate.common:type_name -> fulcrum.v1.LogPosition
+	87, // 59: fulcrum.v1.FailoverReportResponse.LostEntry.position:type_name -> fulcrum.v1.LogPosition
+	88, // 60: fulcrum.v1.FailoverReportResponse.LostEntry.writes:type_name -> fulcrum.v1.Write
+	89, // 61: fulcrum.v1.FailoverReportResponse.LostEntry.idempotency:type_name -> fulcrum.v1.IdempotencyKey
+	5,  // 62: fulcrum.v1.Admin.CreateKeyspace:input_type -> fulcrum.v1.CreateKeyspaceRequest
+	7,  // 63: fulcrum.v1.Admin.ListKeyspaces:input_type -> fulcrum.v1.ListKeyspacesRequest
+	9,  // 64: fulcrum.v1.Admin.GetKeyspace:input_type -> fulcrum.v1.GetKeyspaceRequest
+	6,  // 65: fulcrum.v1.Admin.AlterKeyspace:input_type -> fulcrum.v1.AlterKeyspaceRequest
+	4,  // 66: fulcrum.v1.Admin.ScaleKeyspace:input_type -> fulcrum.v1.ScaleKeyspaceRequest
+	10, // 67: fulcrum.v1.Admin.DropKeyspace:input_type -> fulcrum.v1.DropKeyspaceRequest
+	12, // 68: fulcrum.v1.Admin.Status:input_type -> fulcrum.v1.StatusRequest
+	47, // 69: fulcrum.v1.Admin.Advise:input_type -> fulcrum.v1.AdviseRequest
+	28, // 70: fulcrum.v1.Admin.WatchMap:input_type -> fulcrum.v1.WatchMapRequest
+	30, // 71: fulcrum.v1.Admin.FailoverReport:input_type -> fulcrum.v1.FailoverReportRequest
+	32, // 72: fulcrum.v1.Admin.CloseLosses:input_type -> fulcrum.v1.CloseLossesRequest
+	34, // 73: fulcrum.v1.Admin.Promote:input_type -> fulcrum.v1.PromoteRequest
+	36, // 74: fulcrum.v1.Admin.ForceStart:input_type -> fulcrum.v1.ForceStartRequest
+	15, // 75: fulcrum.v1.Admin.DrainNode:input_type -> fulcrum.v1.DrainNodeRequest
+	17, // 76: fulcrum.v1.Admin.RemoveNode:input_type -> fulcrum.v1.RemoveNodeRequest
+	19, // 77: fulcrum.v1.Admin.ReserveStop:input_type -> fulcrum.v1.ReserveStopRequest
+	21, // 78: fulcrum.v1.Admin.Placement:input_type -> fulcrum.v1.PlacementRequest
+	23, // 79: fulcrum.v1.Admin.RepairMetadata:input_type -> fulcrum.v1.RepairMetadataRequest
+	26, // 80: fulcrum.v1.Admin.FinalizeUpgrade:input_type -> fulcrum.v1.FinalizeUpgradeRequest
+	40, // 81: fulcrum.v1.Admin.CreateToken:input_type -> fulcrum.v1.CreateTokenRequest
+	42, // 82: fulcrum.v1.Admin.ListTokens:input_type -> fulcrum.v1.ListTokensRequest
+	44, // 83: fulcrum.v1.Admin.SetTokenRights:input_type -> fulcrum.v1.SetTokenRightsRequest
+	45, // 84: fulcrum.v1.Admin.RevokeToken:input_type -> fulcrum.v1.RevokeTokenRequest
+	3,  // 85: fulcrum.v1.Admin.CreateKeyspace:output_type -> fulcrum.v1.Keyspace
+	8,  // 86: fulcrum.v1.Admin.ListKeyspaces:output_type -> fulcrum.v1.ListKeyspacesResponse
+	3,  // 87: fulcrum.v1.Admin.GetKeyspace:output_type -> fulcrum.v1.Keyspace
+	3,  // 88: fulcrum.v1.Admin.AlterKeyspace:output_type -> fulcrum.v1.Keyspace
+	3,  // 89: fulcrum.v1.Admin.ScaleKeyspace:output_type -> fulcrum.v1.Keyspace
+	11, // 90: fulcrum.v1.Admin.DropKeyspace:output_type -> fulcrum.v1.DropKeyspaceResponse
+	13, // 91: fulcrum.v1.Admin.Status:output_type -> fulcrum.v1.StatusResponse
+	48, // 92: fulcrum.v1.Admin.Advise:output_type -> fulcrum.v1.AdviseResponse
+	29, // 93: fulcrum.v1.Admin.WatchMap:output_type -> fulcrum.v1.ClusterMap
+	31, // 94: fulcrum.v1.Admin.FailoverReport:output_type -> fulcrum.v1.FailoverReportResponse
+	33, // 95: fulcrum.v1.Admin.CloseLosses:output_type -> fulcrum.v1.CloseLossesResponse
+	35, // 96: fulcrum.v1.Admin.Promote:output_type -> fulcrum.v1.PromoteResponse
+	37, // 97: fulcrum.v1.Admin.ForceStart:output_type -> fulcrum.v1.ForceStartResponse
+	16, // 98: fulcrum.v1.Admin.DrainNode:output_type -> fulcrum.v1.DrainNodeResponse
+	18, // 99: fulcrum.v1.Admin.RemoveNode:output_type -> fulcrum.v1.RemoveNodeResponse
+	20, // 100: fulcrum.v1.Admin.ReserveStop:output_type -> fulcrum.v1.ReserveStopResponse
+	22, // 101: fulcrum.v1.Admin.Placement:output_type -> fulcrum.v1.PlacementSettings
+	24, // 102: fulcrum.v1.Admin.RepairMetadata:output_type -> fulcrum.v1.RepairMetadataResponse
+	27, // 103: fulcrum.v1.Admin.FinalizeUpgrade:output_type -> fulcrum.v1.FinalizeUpgradeResponse
+	41, // 104: fulcrum.v1.Admin.CreateToken:output_type -> fulcrum.v1.CreateTokenResponse
+	43, // 105: fulcrum.v1.Admin.ListTokens:output_type -> fulcrum.v1.ListTokensResponse
+	38, // 106: fulcrum.v1.Admin.SetTokenRights:output_type -> fulcrum.v1.Token
+	46, // 107: fulcrum.v1.Admin.RevokeToken:output_type -> fulcrum.v1.RevokeTokenResponse
+	85, // [85:108] is the sub-list for method output_type
+	62, // [62:85] is the sub-list for method input_type
+	62, // [62:62] is the sub-list for extension type_name
+	62, // [62:62] is the sub-list for extension extendee
+	0,  // [0:62] is the sub-list for field type_name
 }
 
 func init() { file_fulcrum_v1_admin_proto_init() }
