@@ -1,7 +1,6 @@
 package fulcrum_test
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"net"
@@ -115,6 +114,12 @@ func TestTheClientTriesEachAddressOfAName(t *testing.T) {
 	must(plain(connect(t, fulcrum.Config{Routers: []string{fulcrum.TwoAddresses + ":" + port}})).Put(ctx, "name", ""))
 }
 
+func TestTheClientReachesAnIPv6Address(t *testing.T) {
+	t.Parallel()
+	proxy := startTCPProxyAt(t, "[::1]:0", router)
+	equal(t, must(plain(connect(t, fulcrum.Config{Routers: []string{proxy.address}})).Increment(ctx, "ipv6", 1)), 1)
+}
+
 func TestASlowUploadKeepsItsConnection(t *testing.T) {
 	t.Parallel()
 	proxy, client := proxied(t)
@@ -219,11 +224,11 @@ func TestWatchesAndWaitingLocksSurviveTheRotationOfAToken(t *testing.T) {
 	equal(t, fails(t, errOf(stale.Get(ctx, "k")), fulcrum.ErrInvalid).Code, "UNAUTHENTICATED")
 }
 
-func TestTheClientPicksUpReplacedCertificates(t *testing.T) {
+func TestTheClientPicksUpReplacedCertificatesOfAnIntermediateAuthority(t *testing.T) {
 	t.Parallel()
-	clusters, own := filepath.Join(t.TempDir(), "certs"), filepath.Join(t.TempDir(), "certs")
+	clusters, own := t.TempDir(), t.TempDir()
 	for _, folder := range []string{clusters, own} {
-		check(exec.Command(cmp.Or(os.Getenv("FULCRUM_PROGRAM"), "fulcrum"), "cert", "dev", "--dir", folder).Run())
+		check(exec.Command("sh", "../certificates.sh", folder).Run())
 	}
 	cluster := must(fulcrumtest.Start("--nodes", "1", "--tls", clusters))
 	defer cluster.Stop()
@@ -239,4 +244,10 @@ func TestTheClientPicksUpReplacedCertificates(t *testing.T) {
 		check(os.WriteFile(own+name, must(os.ReadFile(clusters+name)), 0o600))
 	}
 	equal(t, fails(t, errOf(keys.Get(ctx, "k")), fulcrum.ErrInvalid).Code, "UNKNOWN_KEYSPACE")
+
+	overIPv6 := plain(connect(t, fulcrum.Config{
+		Routers: []string{startTCPProxyAt(t, "[::1]:0", cluster.Router).address},
+		CAFile:  own + "/ca.pem", CertFile: own + "/client.pem", KeyFile: own + "/client.key",
+	}))
+	equal(t, fails(t, errOf(overIPv6.Get(ctx, "k")), fulcrum.ErrInvalid).Code, "UNKNOWN_KEYSPACE")
 }

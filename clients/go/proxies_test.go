@@ -37,8 +37,10 @@ type writerFunc func([]byte) (int, error)
 
 func (f writerFunc) Write(data []byte) (int, error) { return f(data) }
 
-func startTCPProxy(t *testing.T) *tcpProxy {
-	listener := must(net.Listen("tcp", "127.0.0.1:0"))
+func startTCPProxy(t *testing.T) *tcpProxy { return startTCPProxyAt(t, "127.0.0.1:0", router) }
+
+func startTCPProxyAt(t *testing.T, address, target string) *tcpProxy {
+	listener := must(net.Listen("tcp", address))
 	p := &tcpProxy{address: listener.Addr().String()}
 	t.Cleanup(func() {
 		listener.Close()
@@ -46,15 +48,15 @@ func startTCPProxy(t *testing.T) *tcpProxy {
 	})
 	go func() {
 		for client, err := listener.Accept(); err == nil; client, err = listener.Accept() {
-			go p.serve(client)
+			go p.serve(client, target)
 		}
 	}()
 	return p
 }
 
-func (p *tcpProxy) serve(client net.Conn) {
+func (p *tcpProxy) serve(client net.Conn, target string) {
 	defer client.Close()
-	server, err := net.Dial("tcp", router)
+	server, err := net.Dial("tcp", target)
 	if err != nil {
 		return
 	}
