@@ -22,9 +22,11 @@ const (
 // Transact runs work as a strictly serializable transaction, across any keyspaces except async and leaderless ones. It
 // runs work again after a conflict, so work must have no other effects. If work fails, Transact returns that error and
 // writes nothing. Only calls through [Keyspace.In] belong to the transaction. Other writes with the context of work fail
-// with [ErrInvalid], unless they use [OutsideTransaction].
+// with [ErrInvalid]. So does the transaction if it writes a key without a condition, and work has read that key only
+// outside it. [OutsideTransaction] lifts both rules.
 //
 // With the context of another transaction's function, Transact joins that transaction, which commits both or neither.
+// Its result then means no commit, so pass that context only to code for which the function waits.
 //
 // It fails with [ErrConditionFailed] if a condition or a bound does not hold, with [ErrLeaseLost] if the lock of a fence
 // was lost, and with [ErrAborted] if conflicts last until the time limit. After [ErrUnknownOutcome], [Error.LookUp] tells
@@ -211,6 +213,9 @@ func (tx *Tx) finish(ctx, lookUpCtx context.Context, workErr error) error {
 	var writes []*pb.CommitRequest_KeyWrite
 	err := cmp.Or(workErr, endErr)
 	if err == nil {
+		if err := tx.findLostUpdate(); err != nil {
+			return err
+		}
 		writes, err = tx.combineWrites(ctx)
 	}
 	if err != nil {

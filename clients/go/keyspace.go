@@ -100,6 +100,7 @@ func (k *Keyspace[V]) read(ctx context.Context, key string, given []ReadOption, 
 	if err != nil {
 		return err
 	}
+	noteKeys(ctx, nil, k.name, key)
 	ctx, cancel := k.client.limit(ctx)
 	defer cancel()
 	return k.getInto(ctx, []byte(key), options, answer)
@@ -295,6 +296,7 @@ func (k *Keyspace[V]) GetMany(ctx context.Context, keys []string, options ...Rea
 	if err != nil || len(keys) == 0 {
 		return nil, err
 	}
+	noteKeys(ctx, nil, k.name, keys...)
 	ctx, cancel := k.client.limit(ctx)
 	defer cancel()
 

@@ -67,11 +67,24 @@ func decodeRow[V any](codec Codec[V], keys Range, key string, value *pb.Value) (
 // the last item.
 func (k *Keyspace[V]) Scan(ctx context.Context, keys Range, options ...ReadOption) iter.Seq2[Entry[V], error] {
 	return func(yield func(Entry[V], error) bool) {
+		keys := keys
+		if err := keys.resolve(); err != nil {
+			yield(Entry[V]{}, err)
+			return
+		}
+
+		// A scan that ends early covers its range only through its last row.
+		covered, all := noteRange(ctx, nil, k.name), spanOf(keys)
+		count, isAbandoned := 0, false
 		err := k.scan(ctx, keys, options, false, func(page *pb.ScanPage) bool {
 			for _, row := range page.Rows {
 				k.contexts.take(row.Key)
+				count++
+				if covered != nil {
+					covered.set(all.through(row.Key, keys.Reverse))
+				}
 				for _, value := range valuesOf(row.Value, row.Siblings) {
-					if !yield(decodeRow(k.codec, keys, string(row.Key), value)) {
+					if isAbandoned = !yield(decodeRow(k.codec, keys, string(row.Key), value)); isAbandoned {
 						return false
 					}
 				}
@@ -80,12 +93,19 @@ func (k *Keyspace[V]) Scan(ctx context.Context, keys Range, options ...ReadOptio
 		})
 		if err != nil {
 			yield(Entry[V]{}, err)
+		} else if !isAbandoned && (keys.Limit == 0 || count < keys.Limit) {
+			covered.set(all)
 		}
 	}
 }
 
 // Count returns the number of keys that [Keyspace.Scan] would yield.
 func (k *Keyspace[V]) Count(ctx context.Context, keys Range, options ...ReadOption) (int, error) {
+	if err := keys.resolve(); err != nil {
+		return 0, err
+	}
+	noteRange(ctx, nil, k.name).set(spanOf(keys))
+
 	count := 0
 	err := k.scan(ctx, keys, options, true, func(page *pb.ScanPage) bool {
 		count += int(page.Count)
@@ -94,12 +114,12 @@ func (k *Keyspace[V]) Count(ctx context.Context, keys Range, options ...ReadOpti
 	return count, err
 }
 
-// scan passes pages to consume until that returns false.
+// scan passes the pages of a resolved range to consume, until that returns false.
 func (q requests) scan(
 	ctx context.Context, keys Range, given []ReadOption, countOnly bool, consume func(*pb.ScanPage) bool,
 ) error {
 	options, err := q.readOptions(given)
-	if err := cmp.Or(err, keys.resolve()); err != nil {
+	if err != nil {
 		return err
 	}
 	request := &pb.ScanRequest{

@@ -17,6 +17,14 @@ func (s span) overlap(other span) span  { return span{max(s.start, other.start),
 func (s span) isEmpty() bool            { return s.start >= s.end }
 func (s span) contains(key string) bool { return s.start <= key && key < s.end }
 
+// through returns the part that a scan has covered when it reaches the key last.
+func (s span) through(last []byte, reverse bool) span {
+	if reverse {
+		return span{string(last), s.end}
+	}
+	return span{s.start, string(last) + "\x00"}
+}
+
 func spanOf(keys Range) span {
 	all := span{keys.Prefix, noEnd}
 	for last := len(keys.Prefix) - 1; last >= 0 && all.end == noEnd; last-- {
@@ -100,11 +108,7 @@ func (s *rangeScan) request(limit int) rangeName {
 func (s *rangeScan) add(limit int, rows []*pb.RangeRows_Row) {
 	covered := s.unread
 	if limit > 0 && len(rows) == limit {
-		if last := string(rows[limit-1].Key); s.name.Reverse {
-			covered.start = last
-		} else {
-			covered.end = last + "\x00"
-		}
+		covered = covered.through(rows[limit-1].Key, s.name.Reverse)
 	}
 
 	for _, row := range rows {

@@ -22,9 +22,10 @@ type scopeKey struct{}
 // outerCall is a call of Transact that has joined no other. All its attempts share it.
 type outerCall struct{ hasReturned atomic.Bool }
 
-// OutsideTransaction returns a context with which a transaction's function can write without being a part of that
-// transaction. Writes and transactions with this context are applied at once. They are applied again in each attempt,
-// and stay if the transaction fails. The context ends with ctx.
+// OutsideTransaction returns a context with which a transaction's function can read and write without being a part of
+// that transaction. Writes and transactions with this context are applied at once. They are applied again in each
+// attempt, and stay if the transaction fails. The transaction may write keys that were read with this context, although
+// its commit does not check these reads. The context ends with ctx.
 func OutsideTransaction(ctx context.Context) context.Context {
 	return context.WithValue(ctx, scopeKey{}, (*scope)(nil))
 }

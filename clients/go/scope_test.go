@@ -55,6 +55,51 @@ func TestExplicitWritesOutlastAFailedTransaction(t *testing.T) {
 	equal(t, []any{err, must(plain(db).Get(ctx, key)).Value}, []any{failure, "2"})
 }
 
+func TestATransactionCannotWriteWhatItHasReadOutsideItselfAndDoesNotRunAgain(t *testing.T) {
+	t.Parallel()
+	const key = "scope/slip/b"
+	keys, other := plain(db), connect(t, fulcrum.Config{})
+	check(keys.PutMany(ctx, map[string]string{"scope/slip/a": "1", key: "1"}))
+	firstRow := func(reverse bool) func(context.Context) {
+		return func(ctx context.Context) {
+			for entry, err := range keys.Scan(ctx, fulcrum.Range{Prefix: "scope/slip/", Reverse: reverse}) {
+				must(entry, err)
+				break
+			}
+		}
+	}
+	runs := 0
+	writeAfter := func(read func(context.Context)) error {
+		return db.Transact(ctx, func(ctx context.Context, tx *fulcrum.Tx) error {
+			runs++
+			read(ctx)
+			return keys.In(tx).Increment(key, 1)
+		})
+	}
+
+	slips := []func(context.Context){
+		func(ctx context.Context) { must(must(keys.WithSession("")).Siblings(ctx, key)) },
+		firstRow(true),
+		func(ctx context.Context) { must(keys.In(must(db.Begin(ctx))).Get(ctx, key)) },
+		func(ctx context.Context) {
+			check(other.Transact(ctx, func(ctx context.Context, tx *fulcrum.Tx) error {
+				return errOf(plain(other).In(tx).Scan(ctx, fulcrum.Range{Prefix: key}))
+			}))
+		},
+	}
+	for _, slip := range slips {
+		err := writeAfter(slip)
+		for _, text := range []string{`"plain"`, "In(tx)", "OutsideTransaction"} {
+			failsWith(t, err, text)
+		}
+	}
+	equal(t, []any{runs, must(keys.Get(ctx, key)).Value}, []any{len(slips), "1"})
+
+	check(writeAfter(firstRow(false)))
+	check(writeAfter(func(ctx context.Context) { must(keys.Get(fulcrum.OutsideTransaction(ctx), key)) }))
+	equal(t, must(keys.Get(ctx, key)).Value, "3")
+}
+
 func TestLocksAndLeasesWorkInsideATransaction(t *testing.T) {
 	t.Parallel()
 	check(db.Transact(ctx, func(ctx context.Context, _ *fulcrum.Tx) error {

@@ -25,6 +25,8 @@ func (s *keyState) isDeleted() bool {
 	return len(s.steps) > 0 && s.steps[len(s.steps)-1].GetDelete() != nil
 }
 
+func (s *keyState) dependsOnStored() bool { return len(s.steps) == 0 || isIncrement(s.steps[0]) }
+
 func (s *keyState) hasBound() bool {
 	isBounded := func(step *pb.Write) bool { return isIncrement(step) && step.GetIncrement().AtLeast != nil }
 	return slices.ContainsFunc(s.steps, isBounded)

@@ -33,6 +33,9 @@ type Tx struct {
 	scanned    map[string]*scannedRows
 	conditions []*pb.CommitRequest_KeyCondition
 	fences     []*pb.CommitRequest_Fence
+	// plainReads has what the function has read outside the transaction. checkedKeys has what it has read through the
+	// transaction, and the keys with a condition.
+	plainReads, checkedKeys readSet
 
 	// isExplicit is set if [Client.Begin] has started the transaction.
 	isExplicit bool
@@ -184,6 +187,7 @@ func (tx *Tx) require(q requests, key string, condition WriteOption) error {
 		parsed, err := parseOptions("Require", []WriteOption{condition}, conditionOption)
 		required := &pb.CommitRequest_KeyCondition{Keyspace: q.name, Key: []byte(key), Condition: parsed.condition}
 		tx.conditions = append(tx.conditions, required)
+		tx.checkedKeys.addKey(keyName{q.name, key})
 		return err
 	})
 }
@@ -216,7 +220,11 @@ func (tx *Tx) get(ctx context.Context, q requests, keys []string) ([][]*pb.Value
 		states := make([]*keyState, len(keys))
 		for index, key := range keys {
 			states[index] = tx.state(keyName{q.name, key})
+			if states[index].dependsOnStored() {
+				tx.checkedKeys.addKey(states[index].keyName)
+			}
 		}
+		noteKeys(ctx, tx, q.name, keys...)
 		if err := tx.observe(ctx, states); err != nil {
 			return err
 		}
@@ -238,8 +246,7 @@ func (tx *Tx) observe(ctx context.Context, states []*keyState) error {
 	var unread []keyName
 	isListed := map[keyName]bool{}
 	for _, state := range states {
-		dependsOnStored := len(state.steps) == 0 || isIncrement(state.steps[0])
-		if state.observed == nil && dependsOnStored && !isListed[state.keyName] {
+		if state.observed == nil && state.dependsOnStored() && !isListed[state.keyName] {
 			unread = append(unread, state.keyName)
 			isListed[state.keyName] = true
 		}
@@ -270,8 +277,15 @@ func (tx *Tx) scan(ctx context.Context, keyspace string, keys Range) ([]*pb.Rang
 	scan := tx.beginScan(keyspace, keys)
 	for {
 		rows, err := tx.knownRows(scan)
-		if err != nil || scan.isComplete || (keys.Limit > 0 && len(rows) == keys.Limit) {
-			return rows, err
+		switch {
+		case err != nil:
+			return nil, err
+		case keys.Limit > 0 && len(rows) == keys.Limit:
+			tx.cover(ctx, keyspace, scan.all.through(rows[keys.Limit-1].Key, keys.Reverse))
+			return rows, nil
+		case scan.isComplete:
+			tx.cover(ctx, keyspace, scan.all)
+			return rows, nil
 		}
 
 		// Each buffered delete can remove a row of the response.
@@ -323,6 +337,7 @@ func (tx *Tx) deleteRange(ctx context.Context, keyspace string, keys Range) (del
 			return 0, invalid(format, transactionMaxKeys)
 		}
 		if scan.isComplete {
+			tx.cover(ctx, keyspace, scan.all)
 			return deleted, nil
 		}
 		if err := tx.readPart(ctx, scan, transactionMaxKeys+1); err != nil {
