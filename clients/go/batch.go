@@ -31,15 +31,25 @@ func batches[T any](items []T, sizeOf func(T) int) iter.Seq[[]T] {
 	}
 }
 
-// getMany reads keys in as many requests as they need. The first moment keeps all later ones whole with it.
-func (q requests) getMany(ctx context.Context, keys []string, options *pb.ReadOptions) ([][]*pb.Value, error) {
+// failedKeys is what a batch read does with the keys of a group that fails.
+type failedKeys int
+
+const (
+	retryFailedKeys failedKeys = iota
+	omitFailedKeys
+)
+
+// readBatch reads keys in as many requests as they need. The first moment keeps all later ones whole with it.
+func (q requests) readBatch(
+	ctx context.Context, keys []string, options *pb.ReadOptions, onFailure failedKeys,
+	receive func(position int, item *pb.BatchGetResponse_Item),
+) error {
 	all := make([]int, len(keys))
 	for position := range all {
 		all[position] = position
 	}
 	parts := slices.Collect(batches(all, func(position int) int { return len(keys[position]) }))
 
-	values := make([][]*pb.Value, len(keys))
 	h := newHistory()
 	var failures retries
 	var moment []byte
@@ -67,7 +77,7 @@ func (q requests) getMany(ctx context.Context, keys []string, options *pb.ReadOp
 			continue
 		}
 		if err != nil {
-			return nil, err
+			return err
 		}
 		if len(moment) == 0 {
 			moment = response.Moment
@@ -80,8 +90,11 @@ func (q requests) getMany(ctx context.Context, keys []string, options *pb.ReadOp
 		var failed []int
 		var failure *pb.Error
 		for index, item := range response.Items {
-			values[positions[index]] = valuesOf(item.GetValue(), item.GetSiblings().GetValues())
 			if item.GetError() == nil {
+				receive(positions[index], item)
+				continue
+			}
+			if item.GetError().Code != "INVALID" && onFailure == omitFailedKeys {
 				continue
 			}
 			failed = append(failed, positions[index])
@@ -99,14 +112,14 @@ func (q requests) getMany(ctx context.Context, keys []string, options *pb.ReadOp
 		}
 		if err := failures.after(ctx, errorOf(failure)); err != nil {
 			q.session.forgetIfLost(err)
-			return nil, err
+			return err
 		}
 		// The moment can lack a group that has failed, so a whole batch starts again.
 		if isWhole {
 			startAgain()
 		}
 	}
-	return values, nil
+	return nil
 }
 
 // getBatch reads keys in one request. Each item of the result has values or an error.
@@ -127,7 +140,7 @@ func (q requests) getBatch(ctx context.Context, h *history, request *pb.BatchGet
 	return response, nil
 }
 
-// writeMany applies unconditional puts or deletes of different keys, in as many requests as they need.
+// writeMany applies unconditional puts, or else deletes, of different keys, in as many requests as they need.
 func (q requests) writeMany(ctx context.Context, writes []*pb.Write) error {
 	if err := checkOutsideTransaction(ctx); err != nil {
 		return err

@@ -3,6 +3,7 @@ package fulcrum
 import (
 	"context"
 	"errors"
+	"slices"
 	"time"
 
 	pb "fulcrum.example/fulcrum/fulcrumpb"
@@ -37,7 +38,7 @@ func (q requests) writeLeaderless(ctx context.Context, writes []*pb.Write) ([]er
 	for index, position := range batched {
 		switch {
 		case err != nil || isRepeated(items[index], r) || maySucceedAlone(items[index], r):
-			// The single write tries this context, and reads the key if it is outdated.
+			// A single put tries this context, and reads the key if it is outdated.
 			q.contexts.remember(writes[position].Key, contexts[position])
 			singles = append(singles, position)
 		case items[index].GetError() != nil:
@@ -63,13 +64,13 @@ func maySucceedAlone(item *pb.BatchWriteResponse_Item, r *retries) bool {
 // lacks those whose read has failed.
 func (q requests) contextsOf(ctx context.Context, writes []*pb.Write) map[int][]byte {
 	contexts := make(map[int][]byte, len(writes))
-	request := &pb.BatchGetRequest{Keyspace: q.name, Options: q.contextRead()}
+	var keys []string
 	var unknown []int
 	for position, write := range writes {
-		if known, isKnown := q.contexts.take(write.Key); isKnown {
+		if known, isKnown := q.takeKnownContext(write); isKnown {
 			contexts[position] = known
 		} else {
-			request.Keys = append(request.Keys, write.Key)
+			keys = append(keys, string(write.Key))
 			unknown = append(unknown, position)
 		}
 	}
@@ -82,11 +83,9 @@ func (q requests) contextsOf(ctx context.Context, writes []*pb.Write) map[int][]
 	ctx, cancel := context.WithTimeout(ctx, time.Until(deadline)/2)
 	defer cancel()
 	// After an error, the single writes report its cause.
-	response, _ := q.getBatch(ctx, newHistory(), request)
-	for index, item := range response.GetItems() {
-		if item.GetError() == nil {
-			contexts[unknown[index]] = item.Context
-		}
-	}
+	_ = q.readBatch(ctx, keys, q.readBefore(writes[0]), omitFailedKeys, func(index int, item *pb.BatchGetResponse_Item) {
+		// A slice could keep all values of the response in memory.
+		contexts[unknown[index]] = slices.Clone(item.Context)
+	})
 	return contexts
 }

@@ -39,6 +39,25 @@ func TestALeaderlessBatchSendsAWriteAloneAfterItsReadOrItsItemHasFailed(t *testi
 	routers.locked(func() { equal(t, len(routers.arrivals), 8) })
 }
 
+func TestALeaderlessBatchAsksAgainForTheContextsOfValuesThatDidNotFit(t *testing.T) {
+	const omitted = `items {error {code: "INVALID" action: ERROR_ACTION_FIX_REQUEST}}`
+	client, routers := scripted(t, gotLeaderless, "batch_get {items {} "+omitted+omitted+"}",
+		"batch_get {items {} items {}}", "batch_write {"+strings.Repeat(itemStored, 3)+"}")
+	must(plain(client).Get(ctx, "other"))
+	check(plain(client).PutMany(ctx, map[string]string{"a": "", "b": "", "c": ""}))
+	routers.locked(func() { equal(t, []int{len(routers.arrivals), len(routers.batches[1].Keys)}, []int{4, 2}) })
+}
+
+func TestALeaderlessDeleteReadsItsContextFromAQuorumAndAcceptsNoWeakerLevel(t *testing.T) {
+	client, routers := scripted(t, gotLeaderless, "batch_get {items {}}", "batch_write {"+itemStored+"}")
+	must(plain(client).Get(ctx, "a"))
+	check(plain(client).DeleteMany(ctx, []string{"a"}))
+	routers.locked(func() {
+		options := routers.batches[0].Options
+		equal(t, []any{options.Consistency.GetSession() != nil, len(options.Acceptable)}, []any{true, 0})
+	})
+}
+
 func TestALeaderlessBatchReplacesOnlyWhatTheClientHasRead(t *testing.T) {
 	t.Parallel()
 	spec := &fulcrum.KeyspaceSpec{Mode: new("leaderless"), Groups: new(uint32(1))}

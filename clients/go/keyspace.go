@@ -300,7 +300,10 @@ func (k *Keyspace[V]) GetMany(ctx context.Context, keys []string, options ...Rea
 	ctx, cancel := k.client.limit(ctx)
 	defer cancel()
 
-	values, err := k.getMany(ctx, keys, parsed)
+	values := make([][]*pb.Value, len(keys))
+	err = k.readBatch(ctx, keys, parsed, retryFailedKeys, func(position int, item *pb.BatchGetResponse_Item) {
+		values[position] = valuesOf(item.GetValue(), item.GetSiblings().GetValues())
+	})
 	if err != nil {
 		return nil, err
 	}

@@ -179,8 +179,8 @@ func AtLeast(bound int64) WriteOption {
 	}}
 }
 
-// Replacing makes a leaderless write replace only the values of this [Siblings.Context]. By default, a write replaces
-// the values that the client has read, and reads first if it has read nothing.
+// Replacing makes a leaderless write replace only the values of this [Siblings.Context]. By default, a put replaces the
+// values that the client has read, and reads first if it has read nothing. A delete always reads first.
 func Replacing(context []byte) WriteOption {
 	context = append([]byte{}, context...)
 	return WriteOption{contextOption, func(options *writeOptions) error {

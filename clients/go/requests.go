@@ -220,7 +220,7 @@ func (q requests) getLatest(ctx context.Context, key string) (*pb.GetResponse, e
 	return found, err
 }
 
-// write applies one write. A leaderless put or delete without a context gets the last known one, or reads it first.
+// write applies one write. A leaderless put or delete without a context gets the known one, or reads it first.
 func (q requests) write(ctx context.Context, write *pb.Write) (*pb.WriteResponse, error) {
 	if err := checkOutsideTransaction(ctx); err != nil {
 		return nil, err
@@ -228,8 +228,7 @@ func (q requests) write(ctx context.Context, write *pb.Write) (*pb.WriteResponse
 	if write.Condition != nil || write.GetIncrement() != nil {
 		return q.writeOne(ctx, write, nil)
 	}
-	// The write makes the known context obsolete, even if its response is lost.
-	known, isKnown := q.contexts.take(write.Key)
+	known, isKnown := q.takeKnownContext(write)
 	if write.Context != nil {
 		return q.writeOne(ctx, write, write.Context)
 	}
@@ -253,7 +252,7 @@ func (q requests) write(ctx context.Context, write *pb.Write) (*pb.WriteResponse
 	}
 
 	ownCall := requests{keyspace: q.keyspace, session: q.session}
-	found, err := ownCall.get(ctx, write.Key, q.contextRead())
+	found, err := ownCall.get(ctx, write.Key, q.readBefore(write))
 	if err != nil {
 		return nil, err
 	}
@@ -261,11 +260,21 @@ func (q requests) write(ctx context.Context, write *pb.Write) (*pb.WriteResponse
 	return q.writeOne(ctx, write, found.Context)
 }
 
-// contextRead returns the options of the read before a write. It accepts Eventual, because a write may need fewer
-// replicas than a read.
-func (q requests) contextRead() *pb.ReadOptions {
-	acceptable := []*pb.Consistency{Eventual.wire}
-	return &pb.ReadOptions{Consistency: Session.wire, Acceptable: acceptable, Session: q.session.token()}
+// takeKnownContext removes the known context, which a write makes obsolete even if its response is lost. A delete never
+// uses it, because a newer value would stay without a sign.
+func (q requests) takeKnownContext(write *pb.Write) (known []byte, isKnown bool) {
+	known, isKnown = q.contexts.take(write.Key)
+	return known, isKnown && write.GetPut() != nil
+}
+
+// readBefore returns the options of the read before a leaderless write. A put accepts Eventual, because a write may
+// need fewer replicas than a read. A delete needs read_quorum replicas, or it could miss a value and leave it.
+func (q requests) readBefore(write *pb.Write) *pb.ReadOptions {
+	options := &pb.ReadOptions{Consistency: Session.wire, Session: q.session.token()}
+	if write.GetPut() != nil {
+		options.Acceptable = []*pb.Consistency{Eventual.wire}
+	}
+	return options
 }
 
 func (q requests) writeOne(ctx context.Context, write *pb.Write, causal []byte) (*pb.WriteResponse, error) {
