@@ -2,13 +2,11 @@ package fulcrum
 
 import (
 	"bytes"
-	"encoding"
 	"encoding/json"
-	"errors"
+	"encoding/json/jsontext"
+	jsonv2 "encoding/json/v2"
 	"fmt"
 	"reflect"
-	"regexp"
-	"slices"
 	"strconv"
 	"strings"
 )
@@ -23,16 +21,15 @@ func JSON[V any]() Codec[V] {
 	return Codec[V]{Encode: encodeJSON[V], Decode: func(stored []byte) (V, error) { return decodeJSON[V](stored, shape) }}
 }
 
+// encodingOptions give the bytes of [json.Marshal], but reject what it would change or drop.
+var encodingOptions = jsonv2.JoinOptions(
+	json.DefaultOptionsV1(), json.ReportErrorsWithLegacySemantics(false),
+	jsontext.AllowDuplicateNames(false), jsontext.AllowInvalidUTF8(false),
+)
+
 func encodeJSON[V any](value V) ([]byte, error) {
 	// Only a pointer lets the encoder find methods with pointer receivers, such as those of big.Int.
-	encoded, err := json.Marshal(&value)
-	if err != nil {
-		return nil, err
-	}
-	if err := checkEncodable(reflect.ValueOf(&value), 0); err != nil {
-		return nil, err
-	}
-	return encoded, scanJSON(encoded, func([]byte) {})
+	return jsonv2.Marshal(&value, encodingOptions)
 }
 
 func decodeJSON[V any](stored []byte, shape jsonShape) (V, error) {
@@ -73,162 +70,26 @@ func unmarshalJSON(stored []byte, target any, shape jsonShape) error {
 	return decoder.Decode(target)
 }
 
-// maxJSONDepth is the limit of the decoder. It also ends cycles of embedded structs, which the encoder ignores.
-const maxJSONDepth = 10_000
+// scanJSON visits the numbers of a text. It rejects a repeated name and invalid Unicode, which [json.Unmarshal] accepts.
+func scanJSON(text []byte, visit numberVisitor) error { return jsonv2.Unmarshal(text, &visit) }
 
-// checkEncodable finds what the encoder changes without an error.
-func checkEncodable(value reflect.Value, depth int) error {
-	if depth > maxJSONDepth {
-		return errors.New("the value is nested too deeply")
-	}
-	if !value.IsValid() || encodesItself(value) {
-		return nil
-	}
+type numberVisitor func(number []byte)
 
-	var members []reflect.Value
-	switch value.Kind() {
-	case reflect.String:
-		return checkText([]byte(value.String()))
-	case reflect.Pointer, reflect.Interface:
-		return checkEncodable(value.Elem(), depth+1)
-	case reflect.Slice, reflect.Array:
-		if value.Type().Elem().Kind() == reflect.Uint8 {
-			return nil
-		}
-		for index := range value.Len() {
-			members = append(members, value.Index(index))
-		}
-	case reflect.Map:
-		for key, member := range value.Seq2() {
-			members = append(members, key, member)
-		}
-	case reflect.Struct:
-		return checkFields(value, depth)
-	}
-
-	for _, member := range members {
-		if err := checkEncodable(member, depth+1); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-func checkFields(value reflect.Value, depth int) error {
-	isOpaque := value.NumField() > 0
-	for field, member := range value.Fields() {
-		isVisible := field.IsExported() || (field.Anonymous && reflect.Indirect(member).Kind() == reflect.Struct)
-		isOpaque = isOpaque && !isVisible
-		if !isVisible || field.Tag.Get("json") == "-" {
-			continue
-		}
-		if err := checkEncodable(member, depth+1); err != nil {
-			return err
-		}
-	}
-	if isOpaque && !value.IsZero() {
-		return fmt.Errorf("JSON would store a %v as {}, because it exports no field", value.Type())
-	}
-	return nil
-}
-
-func encodesItself(value reflect.Value) bool {
-	receiver := value.Type()
-	if value.CanAddr() && receiver.Kind() != reflect.Pointer {
-		receiver = reflect.PointerTo(receiver)
-	}
-	return receiver.Implements(reflect.TypeFor[json.Marshaler]()) ||
-		receiver.Implements(reflect.TypeFor[encoding.TextMarshaler]())
-}
-
-// scanJSON visits the numbers of valid JSON. It fails if the decoder would drop a member or change a string.
-func scanJSON(data []byte, visit func(number []byte)) error {
-	if err := checkText(data); err != nil {
-		return err
-	}
-
-	// names has the members of all open objects, and firstNames has the start of each object in it.
-	names := make([][]byte, 0, 32)
-	firstNames := make([]int, 0, 8)
-	var lastString []byte
-	for rest := data; len(rest) > 0; {
-		token := rest[:tokenLength(rest)]
-		rest = rest[len(token):]
-		switch first := token[0]; {
-		case first == '"':
-			if lastString = token; hasHalfSurrogatePair(token) {
-				return errors.New("a string has half of a surrogate pair")
-			}
-		case first == ':':
-			names = append(names, unquote(lastString))
-		case first == '{':
-			firstNames = append(firstNames, len(names))
-		case first == '}':
-			start := firstNames[len(firstNames)-1]
-			if err := checkDistinct(names[start:]); err != nil {
+func (visit numberVisitor) UnmarshalJSONFrom(decoder *jsontext.Decoder) error {
+	for {
+		if decoder.PeekKind() == jsontext.KindNumber {
+			number, err := decoder.ReadValue()
+			if err != nil {
 				return err
 			}
-			names, firstNames = names[:start], firstNames[:len(firstNames)-1]
-		case startsNumber(first):
-			visit(token)
+			visit(number)
+		} else if _, err := decoder.ReadToken(); err != nil {
+			return err
+		}
+		if decoder.StackDepth() == 0 {
+			return nil
 		}
 	}
-	return nil
-}
-
-func checkDistinct(names [][]byte) error {
-	slices.SortFunc(names, bytes.Compare)
-	for index := 1; index < len(names); index++ {
-		if bytes.Equal(names[index-1], names[index]) {
-			return fmt.Errorf("an object has the name %.40q twice", string(names[index]))
-		}
-	}
-	return nil
-}
-
-func startsNumber(first byte) bool { return first == '-' || ('0' <= first && first <= '9') }
-
-// tokenLength returns the length of the number or string with which valid JSON continues, or else 1.
-func tokenLength(text []byte) int {
-	index := 1
-	if startsNumber(text[0]) {
-		for index < len(text) && (startsNumber(text[index]) || strings.IndexByte("+.eE", text[index]) >= 0) {
-			index++
-		}
-		return index
-	}
-	if text[0] != '"' {
-		return 1
-	}
-
-	for ; text[index] != '"'; index++ {
-		if text[index] == '\\' {
-			index++
-		}
-	}
-	return index + 1
-}
-
-func unquote(token []byte) []byte {
-	if bytes.IndexByte(token, '\\') >= 0 {
-		var text string
-		if json.Unmarshal(token, &text) == nil {
-			return []byte(text)
-		}
-	}
-	return token[1 : len(token)-1]
-}
-
-// jsonEscape matches a surrogate pair, half of one as a submatch, or the start of any other escape sequence.
-var jsonEscape = regexp.MustCompile(`(?i)\\ud[89ab]..\\ud[c-f]..|(\\ud[89a-f])|\\.`)
-
-func hasHalfSurrogatePair(token []byte) bool {
-	hasEscape := bytes.IndexByte(token, '\\') >= 0
-	if !hasEscape || (!bytes.Contains(token, []byte(`\ud`)) && !bytes.Contains(token, []byte(`\uD`))) {
-		return false
-	}
-	isHalf := func(match [][]byte) bool { return len(match[1]) > 0 }
-	return slices.ContainsFunc(jsonEscape.FindAllSubmatch(token, -1), isHalf)
 }
 
 // checkNotRounded fails if the encoding has replaced a stored number with a nearly equal one. Positions do not count,

@@ -110,11 +110,28 @@ type caseless struct{ name string }
 
 func (c caseless) MarshalText() ([]byte, error) { return []byte(strings.ToLower(c.name)), nil }
 
+func TestJSONKeepsTheBytesAndTheDecodingOfVersion1(t *testing.T) {
+	type record struct {
+		Name  string
+		List  []int
+		Map   map[string]int
+		Hash  [2]byte
+		Wait  time.Duration
+		Count int  `json:",omitempty"`
+		Flag  bool `json:",string"`
+	}
+	const want = `{"Name":"\u003c","List":null,"Map":null,"Hash":[1,0],"Wait":5,"Flag":"true"}`
+	equal(t, rewrite[record](`{"name":"a","NAME":"<","hash":[1],"wait":5,"Count":0,"flag":"true"}`), want)
+	equal(t, rewrite[any](`{"b":1,"a":null}`), `{"a":null,"b":1}`)
+	equal(t, rewrite[*record]("null"), "null")
+}
+
 func TestJSONRejectsValuesThatItWouldChange(t *testing.T) {
 	encode := fulcrum.JSON[any]().Encode
 	for _, value := range []any{
 		math.NaN(), float32(math.Inf(1)), func() {}, "\xff", map[string]int{"\xff": 1}, errors.New("opaque"),
 		*big.NewInt(7), map[caseless]int{{"a"}: 1, {"A"}: 2}, struct{ Name string }{"\xff"},
+		json.RawMessage(`{"a":1,"a":2}`), json.RawMessage(`"\ud83d"`),
 	} {
 		if encoded, err := encode(map[string]any{"n": []any{value}}); err == nil {
 			t.Errorf("a %T became %s", value, encoded)
