@@ -11,11 +11,11 @@ import { acquireUnlessNested, runUnder } from './nested-locks.js';
 import * as option from './options.js';
 import type { Deleted, DeleteOptions, DeleteRangeOptions, IncrementOptions, KeyRange } from './options.js';
 import type { BatchOptions, ExpiryOptions, PutOptions, ReadOptions, ScanOptions, WriteOptions } from './options.js';
-import { type Found, QUORUM_READ, type Requests, type Write } from './requests.js';
 import { type Coverage, covering } from './read-set.js';
+import { type Found, QUORUM_READ, type Requests, type Write } from './requests.js';
+import { rewriteInTransaction } from './rewrite.js';
 import { spanOf } from './scanned.js';
 import { checkOutsideTransaction, enclosing, noteKeys, noteRange } from './scope.js';
-import { rewriteInTransaction } from './transaction.js';
 import {
   checkCodec,
   type Codec,

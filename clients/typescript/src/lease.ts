@@ -7,7 +7,6 @@ import { type CallOptions, Retries } from './core.js';
 import { backoffMs, Deadline, now } from './deadline.js';
 import { InvalidError, LeaseLostError, reasonOf, UnavailableError, UnknownOutcomeError } from './errors.js';
 import { copyKey, type Key, showKey, toBinary } from './keys.js';
-import type { Keyspace } from './keyspace.js';
 import { type Condition, conditionToWire, ttlToWire } from './options.js';
 import type { Requests } from './requests.js';
 import { outsideTrace } from './trace.js';
@@ -50,6 +49,9 @@ export interface LockOptions<V = Buffer> extends LeaseOptions, CallOptions {
 
 export const LEASE = { ttlMs: check.duration };
 export const LOCK = { ...LEASE, value: check.converted, holder: check.nonEmpty, ...check.CALL, timeoutMs: check.wait };
+
+/** @internal What a lock needs of a keyspace's handle. */
+export type Handle<V> = { requests: Requests; codec: Codec<V> };
 
 type Mutation = Pick<v1.IWrite, 'delete' | 'renew'>;
 
@@ -300,7 +302,7 @@ export class Lock<V = Buffer> extends Lease<V> {
 }
 
 /** Returns a function that tries once to take the lock. Its result is undefined if another client may hold it. */
-function attempter<V>({ requests, codec }: Keyspace<V>, key: Buffer, options: LockOptions<V>) {
+function attempter<V>({ requests, codec }: Handle<V>, key: Buffer, options: LockOptions<V>) {
   const value = options.value === undefined ? Buffer.alloc(0) : encodeValue(codec, options.value);
   const holder = options.holder ?? `${hostname()}:${process.pid}`;
   let next = new Lock(requests, codec, options);
@@ -321,17 +323,17 @@ function attempter<V>({ requests, codec }: Keyspace<V>, key: Buffer, options: Lo
   };
 }
 
-/** Makes one attempt. Without a time limit above 0, the attempt ends with its write, which has that of the client. */
-export function tryOnce<V>(keyspace: Keyspace<V>, key: Buffer, options: LockOptions<V>): Promise<Lock<V> | undefined> {
+/** @internal Makes one attempt. Without a time limit above 0, it ends with its write, which has that of the client. */
+export function tryOnce<V>(keyspace: Handle<V>, key: Buffer, options: LockOptions<V>): Promise<Lock<V> | undefined> {
   return attempter(keyspace, key, options)(new Deadline(options.timeoutMs || Infinity, options.signal));
 }
 
-/** Waits in the queue of the lock, and takes it. After a failed attempt, the client queues again. */
-export async function acquire<V>(keyspace: Keyspace<V>, key: Buffer, options: LockOptions<V>): Promise<Lock<V>> {
+/** @internal Waits in the queue of the lock, and takes it. After a failed attempt, the client queues again. */
+export async function acquire<V>(keyspace: Handle<V>, key: Buffer, options: LockOptions<V>): Promise<Lock<V>> {
   const { timeoutMs = Infinity, signal } = options;
   const deadline = new Deadline(timeoutMs, signal);
   const attempt = attempter(keyspace, key, options);
-  const request = { keyspace: keyspace.name, name: key };
+  const request = { keyspace: keyspace.requests.keyspace, name: key };
   // An attempt that has begun gets time to finish, so that the last one does not find the lock held by its predecessor.
   const attemptDeadline = () =>
     new Deadline(timeoutMs === 0 ? Infinity : Math.max(deadline.leftMs, ATTEMPT_MS), signal);

@@ -3,8 +3,7 @@
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { clearTimeout, setTimeout } from 'node:timers';
 import { showKey } from './keys.js';
-import type { Keyspace } from './keyspace.js';
-import { acquire, type Lock, type LockOptions } from './lease.js';
+import { acquire, type Handle, type Lock, type LockOptions } from './lease.js';
 import { hasCode, invalid } from './wire.js';
 
 const enclosing = new AsyncLocalStorage<Lock<any>[]>();
@@ -19,11 +18,12 @@ export function runUnder<V, T>(lock: Lock<V>, work: (lock: Lock<V>) => T): T {
 /**
  * Waits for a lock. If enclosing work holds it, an unlimited wait fails after the client's timeout. It cannot fail at
  * once, because the work may end without awaiting this call.
+ * @internal
  */
-export async function acquireUnlessNested<V>(keyspace: Keyspace<V>, key: Buffer, options: LockOptions<V>) {
-  const { core } = keyspace.requests;
+export async function acquireUnlessNested<V>(keyspace: Handle<V>, key: Buffer, options: LockOptions<V>) {
+  const { core, keyspace: name } = keyspace.requests;
   const outer = heldLocks().find(
-    (lock) => lock.requests.core === core && lock.requests.keyspace === keyspace.name && lock.key.equals(key),
+    (lock) => lock.requests.core === core && lock.requests.keyspace === name && lock.key.equals(key),
   );
   if (!outer || options.timeoutMs !== undefined) return acquire(keyspace, key, options);
 

@@ -35,10 +35,10 @@ export function runInScope<T>(scope: Scope, work: () => T): T {
 }
 
 /**
- * Lets `work` read and write from inside a transaction's function, without being a part of that transaction. Its writes and
- * transactions are applied at once. They are applied again in each attempt, and stay if the transaction fails. The same
- * holds for the timers that `work` starts. The transaction may write keys that `work` has read, although its commit
- * does not check these reads.
+ * Lets `work` read and write from inside a transaction's function, without being a part of that transaction. Its writes
+ * and transactions are applied at once. They are applied again in each attempt, and stay if the transaction fails. The
+ * same holds for the timers that `work` starts. The transaction may write keys that `work` has read, although its
+ * commit does not check these reads.
  * @throws The error of `work`.
  * @example await outsideTransaction(() => stats.increment('attempts'));
  */

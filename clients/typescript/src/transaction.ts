@@ -2,10 +2,11 @@
 
 import * as check from './arguments.js';
 import { checkOptions, NO_OPTIONS } from './arguments.js';
+import { Attempt, beforeLookUp, canRestart, isStarving } from './attempt.js';
 import { AwaitedReads } from './awaited-reads.js';
-import { type CallOptions, type Core, Retries } from './core.js';
-import { backoffMs, Deadline, now } from './deadline.js';
-import { InvalidError, LeaseLostError, reasonOf, TransactionAbortedError, UnknownOutcomeError } from './errors.js';
+import type { CallOptions, Core } from './core.js';
+import { backoffMs } from './deadline.js';
+import { type InvalidError, reasonOf, TransactionAbortedError } from './errors.js';
 import { History } from './history.js';
 import { copyKey, type Key, showKey, toBinary } from './keys.js';
 import type { Keyspace } from './keyspace.js';
@@ -15,7 +16,7 @@ import { ReadSet } from './read-set.js';
 import { Reader } from './reader.js';
 import type { Requests } from './requests.js';
 import { contains, fromBinary, RangeScan, ScannedRows, type Span, spanThrough } from './scanned.js';
-import { checkOutsideTransaction, enclosing, noteKeys, noteRange, type OuterCall, runInScope } from './scope.js';
+import { enclosing, noteKeys, noteRange, type OuterCall, runInScope } from './scope.js';
 import {
   combineSteps,
   dependsOnStored,
@@ -26,22 +27,13 @@ import {
   overlay,
   type Step,
 } from './steps.js';
-import { encodeValue, type Input, Row, Written } from './values.js';
+import { encodeValue, type Input, Row } from './values.js';
 import * as wire from './wire.js';
-import { hasCode, v1 } from './wire.js';
+import { v1 } from './wire.js';
 
 const KEYS_MAX = 1024;
-/** Groups reject attempts above this age. */
-const ATTEMPT_MAX_MS = 30_000;
-/** The end of the time limit is reserved for looking up an unknown outcome: a quarter of it, and at most this much. */
-const LOOK_UP_MAX_MS = 1000;
-/** A transaction takes read locks after this many attempts and this much time. Writers thus keep most of the time. */
-const ATTEMPTS_WITHOUT_LOCKS = 2;
-const WITHOUT_LOCKS_MS = 100;
 
 type Work<T> = (t: Transaction) => T | Promise<T>;
-/** Returns the write that replaces the values of a key. */
-type Change = (values: v1.Value[]) => Promise<v1.IWrite>;
 
 export interface RangeOptions extends option.ReadRange {
   /** Maximum number of rows. */
@@ -56,35 +48,14 @@ function copiedRow<V>({ codec }: Keyspace<V>, key: Buffer, stored: v1.Value): Ro
   return new Row(codec, Buffer.from(key), new v1.Value({ ...stored, value: Buffer.from(stored.value) }));
 }
 
-/** Whether a new attempt can commit after this error. The abort of an operator is final. */
-function canRestart(error: unknown): boolean {
-  return (
-    hasCode(error, 'ABORTED', 'OUTCOME_EXPIRED') && error.details?.abort?.kind !== v1.AbortCause.Kind.KIND_OPERATOR
-  );
-}
-
-/** Whether a call takes read locks after this number of lost attempts. */
-function isStarving(lost: number, begunAt: number): boolean {
-  return lost >= ATTEMPTS_WITHOUT_LOCKS && now() >= begunAt + WITHOUT_LOCKS_MS;
-}
-
-/** The deadline of a commit. It leaves time for a lookup. */
-function beforeLookUp({ leftMs, signal }: Deadline): Deadline {
-  return new Deadline(leftMs - Math.min(leftMs / 4, LOOK_UP_MAX_MS), signal);
-}
-
 /**
  * The handle that the function of a transaction receives. Reads see the transaction's own writes. Each method throws a
  * `TypeError` or `RangeError` for a wrong argument, and an {@link InvalidError} after the function has returned. Let
  * the errors of reads leave the function, so that {@link Client.transact} can run it again.
  */
 export class Transaction {
-  private readonly begunAt = now();
-  private readonly keyspaces = new Set<Requests>();
-  private readonly keys = new Map<string, KeyState>();
   /** The written keys, in the order of their first writes. */
   private readonly written = new Set<KeyState>();
-  private readonly ranges: v1.CommitRequest.ICheckedRange[] = [];
   private readonly scanned = new Map<string, ScannedRows>();
   private readonly conditions: v1.CommitRequest.IKeyCondition[] = [];
   private readonly fences: v1.CommitRequest.IFence[] = [];
@@ -92,23 +63,17 @@ export class Transaction {
   /** The keys that the function has read through this handle, and those with a condition. */
   private readonly checkedKeys = new ReadSet();
 
-  /** The first error of a read. The function may have ignored it, but the attempt must not commit. */
-  private failure?: unknown;
   private writeCount = 0;
   /** Inner calls that are running, or have failed after a write. A commit would apply a part of them. */
   private incompleteCalls = 0;
   private readonly reads = new AwaitedReads();
   private deletesRange = false;
   private hasEnded = false;
-  /** The result of a commit on one group. */
-  private result?: { version?: v1.Value['version']; receipt?: v1.Receipt };
 
   /** @internal */
   constructor(
-    private readonly core: Core,
-    private readonly reader: Reader,
-    private readonly limits: { deadline: Deadline; lookUp: Deadline; options: CallOptions },
-    private readonly call: OuterCall = { hasReturned: false },
+    private readonly attempt: Attempt,
+    private readonly call: OuterCall,
   ) {}
 
   /**
@@ -139,7 +104,7 @@ export class Transaction {
       stored.map(({ key }) => key),
       this.plainReads,
     );
-    await this.observe(stored);
+    await this.attempt.observe(stored);
     return states.map((state) => {
       const value = overlay(state, state.observed?.value);
       return value && copiedRow(keyspace, state.key, value);
@@ -179,7 +144,7 @@ export class Transaction {
       // Each buffered delete can remove a row of the response.
       const part = scan.unread;
       const needed = limit - rows.length + this.knownKeys(name, part).filter(isDeleted).length;
-      scan.add(part, needed, await this.readPart(scan, part, needed));
+      scan.add(part, needed, await this.attempt.readPart(scan, part, needed));
     }
   }
 
@@ -213,21 +178,21 @@ export class Transaction {
 
       if (this.written.size > KEYS_MAX) {
         const reason = `the transaction deletes a range and has more than ${KEYS_MAX} keys; nothing was applied`;
-        this.failure ??= wire.invalid(
+        this.attempt.failure ??= wire.invalid(
           `${reason}; narrow the range, or use the plain range delete, which is not atomic`,
         );
-        throw this.failure;
+        throw this.attempt.failure;
       }
       const part = scan.unread;
       if (!part) return deleted;
-      scan.add(part, KEYS_MAX + 1, await this.readPart(scan, part, KEYS_MAX + 1));
+      scan.add(part, KEYS_MAX + 1, await this.attempt.readPart(scan, part, KEYS_MAX + 1));
       // The attempt has failed for a forgotten `await`. A rejection without a handler would also end the process.
       if (this.hasEnded) return deleted;
 
       const put = this.knownKeys(name, scan.span).find((state) => state.steps.length > 0 && !isDeleted(state));
       if (put) {
         const reason = `the transaction wrote ${showKey(put.key)} during a range delete that covers it`;
-        throw (this.failure ??= wire.invalid(`${reason}; nothing was applied; await the range delete first`));
+        throw (this.attempt.failure ??= wire.invalid(`${reason}; nothing was applied; await the range delete first`));
       }
     }
   }
@@ -335,50 +300,25 @@ export class Transaction {
         throw wire.invalid('an inner transaction is still running, or failed after a write; await it without a catch');
       }
       if (this.written.size > 0 || this.deletesRange) this.reads.checkAwaited();
-      this.failure ??= this.findLostUpdate();
+      this.attempt.failure ??= this.findLostUpdate();
 
       // The client checks the bounds and expiries of increments that a put or delete has replaced.
-      await this.observe(
+      await this.attempt.observe(
         [...this.written].filter((state) => dependsOnStored(state) && !state.steps.every(isIncrement)),
       );
       writes = [...this.written].map((state) => ({ keyspace: state.keyspace, write: combineSteps(state) }));
     } catch (error) {
       // Reads from different moments can have caused the error. It counts only if they were consistent.
-      const failure = await this.commit([], []).catch((failure) => failure);
+      const failure = await this.attempt.commit([], []).catch((failure) => failure);
       throw canRestart(failure) ? failure : error;
     }
 
-    await this.commit(writes, this.conditions, this.fences);
+    await this.attempt.commit(writes, this.conditions, this.fences);
     return result;
   }
 
-  /** @internal Runs one attempt of `rewriteInTransaction`. */
-  async rewrite(requests: Requests, key: Buffer, change: Change): Promise<Written | 'aborted' | 'unsupported'> {
-    const state = this.state({ requests }, key);
-    try {
-      await this.observe([state]);
-      const stored = state.observed!.value;
-      const write = await change(stored ? [stored] : []);
-
-      this.hasEnded = true;
-      this.limits.deadline = beforeLookUp(this.limits.lookUp);
-      await this.commit([{ keyspace: state.keyspace, write }], []);
-      const { version, receipt } = this.result!;
-      const outcome = new v1.WriteOutcome({ applied: { version, existed: Boolean(stored) } });
-      return new Written(key, outcome, wire.receiptOf(receipt!));
-    } catch (error) {
-      // An error of `change` is final, even if it is the abort of another transaction.
-      const isOwn = this.failure || this.hasEnded;
-      if (isOwn && canRestart(error)) return 'aborted';
-      if (isOwn && hasCode(error, 'NO_TRANSACTIONS')) return 'unsupported';
-      throw error;
-    } finally {
-      this.reader.release();
-    }
-  }
-
   private async enter<T>(work: Work<T>): Promise<T> {
-    return runInScope({ core: this.core, call: this.call, plainReads: this.plainReads }, () => work(this));
+    return runInScope({ core: this.attempt.core, call: this.call, plainReads: this.plainReads }, () => work(this));
   }
 
   /** Returns an error if a write can rest on a read that the commit does not check. */
@@ -407,18 +347,15 @@ export class Transaction {
   private use(handle: { requests: Requests }): string {
     const requests = handle?.requests;
     if (!requests) throw check.wrongType('the first argument', 'a keyspace handle, as in t.get(keyspace, key)', handle);
-    if (requests.core !== this.core) throw new TypeError('the handle must belong to the client of the transaction');
+    if (requests.core !== this.attempt.core)
+      throw new TypeError('the handle must belong to the client of the transaction');
     this.checkRunning();
-    this.keyspaces.add(requests);
+    this.attempt.keyspaces.add(requests);
     return requests.keyspace;
   }
 
   private state(handle: { requests: Requests }, key: Key): KeyState {
-    const keyspace = this.use(handle);
-    const encoded = copyKey(key);
-    const name = `${keyspace}\0${toBinary(encoded)}`;
-    if (!this.keys.has(name)) this.keys.set(name, { keyspace, key: encoded, steps: [] });
-    return this.keys.get(name)!;
+    return this.attempt.state(this.use(handle), copyKey(key));
   }
 
   private write(keyspace: { requests: Requests }, key: Key, step: Step): void {
@@ -439,118 +376,11 @@ export class Transaction {
     const written = [...this.written].filter((state) => state.keyspace === keyspace).map(({ key }) => toBinary(key));
     const keys = [...new Set([...this.scannedRows(keyspace).rows.keys(), ...written])];
     const stateOf = (key: string) =>
-      this.keys.get(`${keyspace}\0${key}`) ?? { keyspace, key: fromBinary(key), steps: [] };
+      this.attempt.keys.get(`${keyspace}\0${key}`) ?? { keyspace, key: fromBinary(key), steps: [] };
     return keys
       .filter((key) => contains(span, key))
       .sort()
       .map(stateOf);
-  }
-
-  private async readPart(scan: RangeScan, part: Span, limit: number): Promise<v1.RangeRows> {
-    const found = (await this.read([], [scan.request(part, limit)])).ranges[0]!;
-    this.ranges.push({ keyspace: scan.read.keyspace, check: found.check });
-    return found;
-  }
-
-  /** Reads the keys that were not read yet. Of two concurrent reads of a key, the first response counts. */
-  private async observe(states: KeyState[]): Promise<void> {
-    const keys = [...new Set(states.filter((state) => !state.observed))];
-    if (keys.length === 0) return;
-
-    const { observed } = await this.read(keys, []);
-    for (const [index, state] of keys.entries()) state.observed ??= observed[index];
-  }
-
-  private async read(keys: KeyState[], ranges: v1.IRangeRead[]) {
-    try {
-      const results = await this.reader.read(keys, ranges);
-      this.addToSessions(results.receipts);
-      return results;
-    } catch (error) {
-      this.failure ??= error;
-      throw error;
-    }
-  }
-
-  private async send(commit: v1.ICommitRequest): Promise<v1.TransactionAnswer> {
-    const { history } = this.reader;
-    history.keyspace ??= (commit.writes?.[0] ?? commit.conditions?.[0] ?? commit.fences?.[0])?.keyspace;
-    const mayRepeat = commit.writes?.length ? () => true : undefined;
-    const retries = new Retries(this.limits.deadline, { mayRepeat }, history);
-    const answer = await this.core.call(
-      (router, sent) => router.transactions.send({ commit }, retries.deadline, sent),
-      retries,
-    );
-
-    this.result = { version: answer.commit!.committed?.versions[0], receipt: answer.commit!.receipts[0] };
-    this.addToSessions(answer.commit!.receipts);
-    for (const receipt of answer.commit!.receipts) this.limits.options.onReceipt?.(wire.receiptOf(receipt));
-    return answer;
-  }
-
-  /** A receipt does not name its keyspace. Routers ignore the positions of other keyspaces' groups. */
-  private addToSessions(receipts: v1.Receipt[]): void {
-    for (const { session } of this.keyspaces) {
-      for (const receipt of receipts) session.observe(receipt);
-    }
-  }
-
-  private async commit(
-    writes: v1.CommitRequest.IKeyWrite[],
-    conditions: v1.CommitRequest.IKeyCondition[],
-    fences: v1.CommitRequest.IFence[] = [],
-  ) {
-    if (this.failure) throw this.failure;
-    // Only the transaction of another client can enclose this one.
-    if (writes.length > 0) checkOutsideTransaction();
-    const reads = [...this.keys.values()].flatMap(({ keyspace, key, observed }) =>
-      observed ? { keyspace, key, version: observed.version, exists: Boolean(observed.value) } : [],
-    );
-
-    // A single read is consistent by itself.
-    const isConsistent = this.reader.isSnapshot || (this.ranges.length === 0 && reads.length <= 1);
-    if (writes.length + conditions.length + fences.length === 0 && isConsistent) return;
-    if (now() - this.begunAt > ATTEMPT_MAX_MS) throw new TransactionAbortedError('ABORTED', 'it took over 30 s');
-
-    const commit = { ...this.reader.ids, reads, ranges: this.ranges, conditions, fences, writes };
-    const answer = await this.send(commit).catch((error) => {
-      // `OUTCOME_EXPIRED` can also mean that the transaction has committed, and that its record has expired since.
-      if (!writes[0] || !hasCode(error, 'UNKNOWN', 'OUTCOME_EXPIRED')) throw error;
-      return this.settle(commit, { keyspace: writes[0].keyspace, key: writes[0].write?.key }, error);
-    });
-
-    const failed = answer?.commit?.conditionFailed;
-    if (failed?.fence) {
-      const reason = `the lock ${showKey(copyKey(failed.key.key))} has expired or was released; nothing was applied`;
-      throw new LeaseLostError(reason, true);
-    }
-    if (failed) throw wire.failedCondition(failed.key.keyspace, failed.key.key, failed);
-  }
-
-  /** Returns if the transaction has committed although its commit has no response. */
-  private async settle({ id }: v1.ICommitRequest, home: v1.IKeyRef, cause: Error): Promise<undefined> {
-    // The home group aborts the transaction if it is still undecided.
-    const lookUp = async (retries = new Retries(this.core.deadline())) => {
-      const request = { id, firstWritten: home, firstWrittenVerified: true, settle: true };
-      const { state, parts, receipt } = await this.core.unary(wire.rpc.transactionOutcome, request, retries);
-      this.result = { version: parts[0]?.version, receipt };
-      for (const { session } of this.keyspaces) {
-        for (const { group } of parts) session.unknownGroups.add(wire.numberOf(group));
-      }
-
-      if (state === v1.TransactionOutcomeResponse.State.STATE_COMMITTED) return true;
-      if (state === v1.TransactionOutcomeResponse.State.STATE_ABORTED) return false;
-      return undefined;
-    };
-
-    const retries = new Retries(this.limits.lookUp, undefined, this.reader.history.frozen());
-    const isCommitted = await lookUp(retries).catch(() => undefined);
-    if (isCommitted) return;
-    if (isCommitted === false) throw new TransactionAbortedError('ABORTED', 'the commit had no response', { cause });
-
-    const advice = 'call `lookUp` of this error before you run it again';
-    const message = `the transaction may have committed: ${reasonOf(cause)}; ${advice}`;
-    throw Object.assign(new UnknownOutcomeError(message, { cause }), { lookUp });
   }
 }
 
@@ -582,7 +412,7 @@ async function runAttempts<T>(core: Core, work: Work<T>, options: CallOptions, c
     const id = (await core.clientId(deadline)).beginTransaction();
     const takesLocks = isStarving(count - 1, history.begunAt);
     const reader = new Reader(core, { id, firstAttempt }, deadline, takesLocks, history);
-    const transaction = new Transaction(core, reader, { deadline, lookUp, options }, call);
+    const transaction = new Transaction(new Attempt(core, reader, { deadline, lookUp, options }), call);
     if (aborted && (takesLocks || aborted.isReadOnly)) await reader.prefetch(aborted.reader, aborted.isReadOnly);
 
     try {
@@ -603,36 +433,4 @@ async function runAttempts<T>(core: Core, work: Work<T>, options: CallOptions, c
       throw new TransactionAbortedError('ABORTED', message, { cause });
     }
   }
-}
-
-/**
- * Continues an update as a transaction with the age of the call.
- *
- * After undefined, nothing was applied and compare-and-set must continue: the keyspace has no transactions any more, or
- * the attempts have used up the deadline or the maximum age of a transaction.
- * @internal
- */
-export async function rewriteInTransaction(
-  requests: Requests,
-  key: Buffer,
-  change: Change,
-  { begunAt, deadline, options }: { begunAt: number; deadline: Deadline; options: CallOptions },
-): Promise<Written | undefined> {
-  const { core } = requests;
-  const firstAttempt = (await core.clientId(deadline)).beginTransaction();
-  firstAttempt.begunAtMs = wire.numberOf(firstAttempt.begunAtMs!) - Math.floor(now() - begunAt);
-
-  const history = new History();
-  for (let count = 1; !deadline.isOver && now() < history.begunAt + ATTEMPT_MAX_MS; count++) {
-    history.transactionAttempt = count;
-    const id = (await core.clientId(deadline)).beginTransaction();
-    const reader = new Reader(core, { id, firstAttempt }, deadline, isStarving(count - 1, history.begunAt), history);
-    const transaction = new Transaction(core, reader, { deadline, lookUp: deadline, options });
-
-    const result = await transaction.rewrite(requests, key, change);
-    if (result === 'unsupported') break;
-    if (result !== 'aborted') return result;
-    await deadline.sleep(backoffMs(count));
-  }
-  return undefined;
 }
