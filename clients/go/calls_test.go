@@ -197,12 +197,12 @@ func TestAnInnerTransactionJoinsTheOuterOne(t *testing.T) {
 	}
 
 	// The outer one fails, the outer one ignores a failure of the inner one, and a write fails unnoticed.
-	equal(t, db.Transact(ctx, func(ctx context.Context, _ *fulcrum.Tx) error {
-		check(db.Transact(ctx, put("nested/a", nil)))
+	equal(t, db.Transact(ctx, func(ctx context.Context, tx *fulcrum.Tx) error {
+		check(tx.Transact(ctx, put("nested/a", nil)))
 		return failure
 	}), failure)
-	fails(t, db.Transact(ctx, func(ctx context.Context, _ *fulcrum.Tx) error {
-		_ = db.Transact(ctx, put("nested/c", failure))
+	fails(t, db.Transact(ctx, func(ctx context.Context, tx *fulcrum.Tx) error {
+		_ = tx.Transact(ctx, put("nested/c", failure))
 		return nil
 	}), fulcrum.ErrInvalid)
 	fails(t, db.Transact(ctx, func(_ context.Context, tx *fulcrum.Tx) error {
@@ -212,7 +212,7 @@ func TestAnInnerTransactionJoinsTheOuterOne(t *testing.T) {
 	equal(t, hasKeys("nested/", 0)(), true)
 
 	check(db.Transact(ctx, func(ctx context.Context, tx *fulcrum.Tx) error {
-		check(db.Transact(ctx, put("nested/e", nil)))
+		check(tx.Transact(ctx, put("nested/e", nil)))
 		return errOf(keys.In(tx).Get(ctx, "nested/e"))
 	}))
 	equal(t, hasKeys("nested/", 1)(), true)

@@ -170,7 +170,9 @@ func (c *Client) createKeyspace(
 }
 
 // handleOf makes a call that returns a keyspace.
-func (c *Client) handleOf(ctx context.Context, r *retries, method string, request proto.Message) (*Keyspace[[]byte], error) {
+func (c *Client) handleOf(
+	ctx context.Context, r *retries, method string, request proto.Message,
+) (*Keyspace[[]byte], error) {
 	found := &pb.Keyspace{}
 	if err := c.unary(ctx, r, method, request, found); err != nil {
 		return nil, err

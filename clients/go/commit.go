@@ -25,8 +25,7 @@ const (
 // with [ErrInvalid]. So does the transaction if it writes a key without a condition, and work has read that key only
 // outside it. [OutsideTransaction] lifts both rules.
 //
-// With the context of another transaction's function, Transact joins that transaction, which commits both or neither.
-// Its result then means no commit, so pass that context only to code for which the function waits.
+// With the context of another transaction's function, Transact fails with [ErrInvalid]. [Tx.Transact] joins that one.
 //
 // It fails with [ErrConditionFailed] if a condition or a bound does not hold, with [ErrLeaseLost] if the lock of a fence
 // was lost, and with [ErrAborted] if conflicts last until the time limit. After [ErrUnknownOutcome], [Error.LookUp] tells
@@ -34,7 +33,8 @@ const (
 func (c *Client) Transact(ctx context.Context, work func(ctx context.Context, tx *Tx) error) error {
 	for outer := range enclosingScopes(ctx) {
 		if outer.tx.client == c {
-			return outer.join(ctx, work)
+			return invalid("a transaction's function, or a goroutine with its context, begins another transaction; " +
+				"nothing was applied; join with tx.Transact, or commit separately with OutsideTransaction(ctx)")
 		}
 	}
 	call := &outerCall{}

@@ -13,8 +13,7 @@ const compareAndSetAttempts = 2
 // changeFunc returns the write that replaces the values of a key, or nil to write nothing.
 type changeFunc func(context.Context, []*pb.Value) (*pb.Write, error)
 
-// rewriteInTransaction continues a rewrite as a transaction with the age of the call. It joins no
-// transaction of the application, and none joins it.
+// rewriteInTransaction continues a rewrite as a transaction with the age of the call.
 //
 // Unless isDone is set, nothing was applied and compare-and-set must continue: the keyspace has no transactions any
 // more, or the attempts have used up the deadline or the maximum age of a transaction.

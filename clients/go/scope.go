@@ -9,6 +9,9 @@ import (
 
 // scope is a run of a transaction's function, or of an inner function that has joined it. It is a value of that
 // function's context, and has no effect after the outer call has returned.
+//
+// A context also reaches goroutines for which the function does not wait, and which would take the result of a joined
+// call for a commit. A call therefore joins only through the [Tx].
 type scope struct {
 	tx *Tx
 	// Inner transactions run one at a time. Two that read and write one key would otherwise lose an update.
@@ -19,7 +22,7 @@ type scope struct {
 
 type scopeKey struct{}
 
-// outerCall is a call of Transact that has joined no other. All its attempts share it.
+// outerCall is a call of [Client.Transact]. All its attempts share it.
 type outerCall struct{ hasReturned atomic.Bool }
 
 // OutsideTransaction returns a context with which a transaction's function can read and write without being a part of
@@ -55,20 +58,42 @@ func (tx *Tx) enter(ctx context.Context, work func(context.Context, *Tx) error) 
 	return work(context.WithValue(ctx, scopeKey{}, &scope{tx: tx, outer: outer}), tx)
 }
 
-// join runs an inner transaction. It stays incomplete if it panics, or fails after a write.
-func (s *scope) join(ctx context.Context, work func(context.Context, *Tx) error) error {
-	tx := s.tx
-	tx.mu.Lock()
-	tx.incompleteCalls++
-	hasEnded := tx.hasEnded
-	tx.mu.Unlock()
-	if hasEnded {
-		return invalid("the call comes from an ended attempt of a running transaction, and would escape it; " +
-			"wait for it inside the function, or pass OutsideTransaction(ctx)")
+// Transact runs work as a part of this transaction, so that a function can take either a [Client] or a Tx. Its result
+// means no commit. Concurrent calls with the same context run one at a time. If work panics, or fails after a write,
+// nothing commits. It fails with [ErrInvalid] for a transaction from [Client.Begin].
+func (tx *Tx) Transact(ctx context.Context, work func(ctx context.Context, tx *Tx) error) error {
+	if err := tx.beginInnerCall(); err != nil {
+		return err
 	}
+	for s := range enclosingScopes(ctx) {
+		if s.tx == tx {
+			return s.runInTurn(ctx, work)
+		}
+	}
+	return tx.runInnerCall(ctx, work)
+}
 
+func (tx *Tx) beginInnerCall() error {
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	if tx.isExplicit {
+		return invalid("no call can join a transaction from Begin; pass the Tx to the function")
+	}
+	if tx.hasEnded {
+		return invalid("the function of the transaction has returned; wait for its goroutines inside it")
+	}
+	tx.incompleteCalls++
+	return nil
+}
+
+func (s *scope) runInTurn(ctx context.Context, work func(context.Context, *Tx) error) error {
 	s.turn.Lock()
 	defer s.turn.Unlock()
+	return s.tx.runInnerCall(ctx, work)
+}
+
+// runInnerCall leaves the call incomplete if it panics, or fails after a write.
+func (tx *Tx) runInnerCall(ctx context.Context, work func(context.Context, *Tx) error) error {
 	tx.mu.Lock()
 	writesBefore := tx.writeCount
 	tx.mu.Unlock()

@@ -46,13 +46,23 @@ func TestExplicitWritesOutlastAFailedTransaction(t *testing.T) {
 	t.Parallel()
 	const key = "scope/explicit"
 	failure := errors.New("sold out")
-	err := db.Transact(ctx, func(ctx context.Context, _ *fulcrum.Tx) error {
+	err := db.Transact(ctx, func(ctx context.Context, tx *fulcrum.Tx) error {
 		must(plain(db).Increment(fulcrum.OutsideTransaction(ctx), key, 1))
 		check(addInTransaction(fulcrum.OutsideTransaction(ctx), db, key))
-		check(addInTransaction(ctx, db, key))
+		check(tx.Transact(ctx, func(_ context.Context, tx *fulcrum.Tx) error { return plain(db).In(tx).Increment(key, 1) }))
 		return failure
 	})
 	equal(t, []any{err, must(plain(db).Get(ctx, key)).Value}, []any{failure, "2"})
+}
+
+func TestADetachedGoroutineCannotReportATransactionThatIsLostWithTheAttempt(t *testing.T) {
+	t.Parallel()
+	_ = db.Transact(ctx, func(ctx context.Context, _ *fulcrum.Tx) error {
+		wait := inBackground(func() error { return addInTransaction(context.WithoutCancel(ctx), db, "scope/detached") })
+		failsWith(t, wait(), "tx.Transact")
+		return errors.New("sold out")
+	})
+	fails(t, errOf(plain(db).Get(ctx, "scope/detached")), fulcrum.ErrNotFound)
 }
 
 func TestATransactionCannotWriteWhatItHasReadOutsideItselfAndDoesNotRunAgain(t *testing.T) {
@@ -123,7 +133,7 @@ func TestTheContextOfAnEndedAttemptFailsUntilTheOuterCallReturns(t *testing.T) {
 				ended = context.WithoutCancel(ctx)
 				return errOf(plain(db).Put(fulcrum.OutsideTransaction(ctx), key+"/read", "conflict"))
 			}
-			failsWith(t, addInTransaction(ended, db, key), "would escape")
+			failsWith(t, addInTransaction(ended, db, key), "tx.Transact")
 			failsWith(t, errOf(plain(db).Increment(ended, key, 1)), "OutsideTransaction")
 			return ending
 		})
