@@ -53,7 +53,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     tokio::select! {
         arrived = stage.arrival("the vote of the participant", is_vote) => drop(arrived?),
         ended = accounts.commit(&coordinator, [OPENING_BALANCE - 10, OPENING_BALANCE + 10]) => {
-            ended?;
+            let _ = ended?;
             return Err(Failure::broken("a transfer committed while its home group was down"));
         }
     }

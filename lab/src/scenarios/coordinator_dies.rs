@@ -68,7 +68,7 @@ async fn script(stage: &Stage<'_>) -> Result<String, Failure> {
     tokio::select! {
         arrived = prepares => drop(arrived?),
         ended = accounts.commit(&coordinator, AFTER_SECOND) => {
-            ended?;
+            let _ = ended?;
             return Err(Failure::not_shown("the second transfer ended before the coordinator died"));
         }
     }
