@@ -392,7 +392,7 @@ async fn no_read_misses_a_write_of_the_set_up() {
         t.put("sync", "k", "set-up");
         Ok::<_, Error>(())
     };
-    setup.transaction(fill).await.unwrap();
+    assert!(setup.transaction(fill).await.unwrap().committed());
     assert_eq!(read(&shop, "k", Level::Eventual).await.unwrap(), "set-up");
 
     shop.put("k", "test").await.unwrap();
@@ -403,7 +403,7 @@ async fn no_read_misses_a_write_of_the_set_up() {
 async fn the_report_tells_what_was_not_tested() {
     let (trial, client) = start(&[EventKind::StaleReads, EventKind::LostWrites]).await;
     let carts = create(&client, "carts", "leaderless").await;
-    carts.batch_get(["alice"]).at(Level::Eventual).await.unwrap();
+    assert!(carts.batch_get(["alice"]).at(Level::Eventual).await.unwrap().items.iter().all(Result::is_ok));
     create(&client, "feed", "async").await;
     let hurried = Client::new(Config::new(trial.address().to_string()).deadline(Duration::from_secs(2))).unwrap();
     hurried.keyspace("feed").put("post", "1").await.unwrap();

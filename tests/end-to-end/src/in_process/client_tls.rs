@@ -24,7 +24,8 @@ async fn a_client_trusts_an_intermediate_authority_and_reaches_an_ipv6_address()
 
     let own = authority.sign_for_clients("client", &["client"], Holds::Now);
     let tls = Tls::by(authority.file()).certificate(own.certificate, own.key);
-    let client = Client::new(Config::new(cluster.router_address().to_string()).tls(tls).deadline(TIMEOUT)).unwrap();
+    let client =
+        Client::new(Config::new(cluster.router_address().to_string()).deadline(TIMEOUT).tls(tls).unwrap()).unwrap();
     let spec = KeyspaceSpec { groups: Some(1), replication_factor: Some(1), ..KeyspaceSpec::default() };
     client.admin().ensure_keyspace("k", spec).await.unwrap();
     client.keyspace("k").put("key", "value").await.unwrap();

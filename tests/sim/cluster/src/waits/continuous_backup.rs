@@ -19,7 +19,7 @@ async fn transfers(client: &Client) -> Vec<Duration> {
             t.put("k", format!("to/{number}"), "1");
             Ok::<_, Error>(())
         });
-        transaction.await.unwrap();
+        assert!(transaction.await.unwrap().committed());
         elapsed() - began
     };
     task::join_all((0..400).map(transfer)).await

@@ -36,7 +36,7 @@ impl Shop {
             }
             Ok::<_, Error>(())
         });
-        sale.await.unwrap();
+        assert!(sale.await.unwrap().committed());
         self.commits.update(|count| count + 1);
     }
 
@@ -111,7 +111,7 @@ async fn routers_that_read_two_keys_in_opposite_orders_do_not_wait_in_a_cycle() 
             }
             Ok::<_, Error>(())
         });
-        swapped.await.unwrap();
+        assert!(swapped.await.unwrap().committed());
         shop.commits.update(|count| count + 1);
     };
     assert!(shop.measure(6, swap).await.1 < ms(40), "one attempt takes 20 ms");

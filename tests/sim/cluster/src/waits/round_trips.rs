@@ -75,14 +75,16 @@ async fn assert_round_trips(groups: u32, count: u32) {
     }
     let client = Client::new(listing_routers(Zone::C).deadline(ms(60_000))).unwrap();
     let far = &client.keyspace("k");
-    client.commit().put("other", "warm-up", "1").await.unwrap();
+    assert!(client.commit().put("other", "warm-up", "1").await.unwrap().committed());
 
     let mut misses = Misses::default();
     misses.count("eventual get", 0, far.get(key(0)).at(Level::Eventual)).await;
     misses.count("first linearizable get", 1, far.get(key(0))).await;
     misses.count("put", 2, far.put(key(0), "v")).await;
     misses.count("update", 3, far.update(key(1), |_| "v")).await;
-    misses.count("batch of 500 gets", 1, far.batch_get((0..500).map(key))).await;
+    assert!(
+        misses.count("batch of 500 gets", 1, far.batch_get((0..500).map(key))).await.items.iter().all(Result::is_ok)
+    );
     misses.count("batch of 500 puts", 2, far.batch_write(puts(0..500, 200))).await;
     misses.count("lock", 4, client.keyspace("other").lock("lock")).await.release().await.unwrap();
 
@@ -93,8 +95,13 @@ async fn assert_round_trips(groups: u32, count: u32) {
     assert_eq!(misses.count("scan of 4 MB", 9, scan(far, Range::all())).await, ROWS);
     assert_eq!(misses.count("count of 20,000 keys", count, far.scan(Range::all()).count()).await, ROWS as u64);
 
-    misses.count("commit in one group", 2, client.commit().put("k", key(0), "v")).await;
-    misses.count("commit in two groups", 2, client.commit().put("k", key(0), "v").put("other", "k", "v")).await;
+    assert!(misses.count("commit in one group", 2, client.commit().put("k", key(0), "v")).await.committed());
+    assert!(
+        misses
+            .count("commit in two groups", 2, client.commit().put("k", key(0), "v").put("other", "k", "v"))
+            .await
+            .committed()
+    );
     misses.count("consistent read", 2, client.transactions().snapshot((0..100).map(|row| ("k", key(row))))).await;
     misses.count("snapshot", 6, client.snapshot(["k"])).await.end().await;
 
@@ -151,7 +158,7 @@ async fn snapshots_across_150_ms_begin_within_the_default_deadline_beside_transf
     let [near, far] = [Zone::A, Zone::C].map(|zone| Client::new(listing_routers(zone)).unwrap());
     let sell = async |_| loop {
         let key = fastrand::u64(..).to_string();
-        near.commit().put("orders", &key, "tea").put("stock", &key, "0").await.unwrap();
+        assert!(near.commit().put("orders", &key, "tea").put("stock", &key, "0").await.unwrap().committed());
     };
 
     // Longer pauses would use up the allowance of the long-term debt within this many snapshots.

@@ -110,7 +110,7 @@ async fn call(client: &Client, keyspace: &Keyspace, kind: &str) -> Result<(), Er
                 keys.iter().for_each(|key| drop(t.increment(name, key.clone(), 1)));
                 Ok::<_, Error>(())
             });
-            transaction.await?;
+            assert!(transaction.await?.committed());
         }
         "snapshot" => drop(client.snapshot([name]).await?.keyspace(name).get(key).await?),
         "try_lock" => drop(keyspace.lock(key).ttl(ms(30_000)).try_lock().await?.unwrap().release().await?),
@@ -225,7 +225,7 @@ async fn the_age_of_a_connection_moves_its_client_without_a_failure_or_a_delay()
                 sleep(ms(7)).await;
             }
             task::try_join_all(pending).await.unwrap();
-            client.commit().put("k", "in a transaction", "v").await.unwrap();
+            assert!(client.commit().put("k", "in a transaction", "v").await.unwrap().committed());
             assert!(elapsed() - began < ms(40 + 50), "a round needs 40 ms, and took {:?}", elapsed() - began);
         }
         assert!(lock.release().await.unwrap());
