@@ -445,7 +445,7 @@ async fn the_client_library_sends_its_token_with_every_request() {
         t.put("a", "y", seen.unwrap_or_default());
         Ok::<_, fulcrum_client::Error>(())
     });
-    moved.await.unwrap();
+    assert!(moved.await.unwrap().committed());
 
     // The token file changes while the client and its pipeline are running.
     assert!(a.put("x", "3").submit(&pipeline).await.unwrap().await.unwrap().applied());

@@ -58,7 +58,7 @@ async fn slow_transactions_commit_beside_steady_increments() {
     let pay = async |customer: usize| {
         loop {
             let payment = client.commit().increment("accounts", customer.to_string(), -1);
-            payment.increment("stock", "merchant", 1).await.unwrap();
+            assert!(payment.increment("stock", "merchant", 1).await.unwrap().committed());
         }
     };
     let number = |value: Option<bytes::Bytes>| value.map_or(0, |v| String::from_utf8_lossy(&v).parse::<i64>().unwrap());

@@ -202,7 +202,7 @@ async fn groups_split_beside_transactions_that_lock_all_of_them() {
                 t.put(NAME, format!("{prefix}{rows}"), "");
                 Ok(())
             });
-            done.await.unwrap();
+            assert!(done.await.unwrap().committed());
             commits.fetch_add(1, Relaxed);
         }
     };

@@ -457,7 +457,13 @@ async fn a_watch_after_a_snapshot_continues_each_counter() {
     let counters: Vec<String> = (0..32).map(|n| n.to_string()).collect();
     let write = task::join_all(counters.chunks(4).map(async |own| {
         loop {
-            own.iter().fold(client.commit(), |commit, key| commit.increment("k", key.as_str(), 1)).await.unwrap();
+            assert!(
+                own.iter()
+                    .fold(client.commit(), |commit, key| commit.increment("k", key.as_str(), 1))
+                    .await
+                    .unwrap()
+                    .committed()
+            );
         }
     }));
     let check = async {

@@ -200,7 +200,15 @@ async fn across_regions_idle_keys_stay_local_and_hot_ones_are_whole_or_lowered()
     open_accounts(&near.keyspace(BANK), 40, 0).await;
     let keys = Vec::from_iter((0..40).map(account));
     let (hot, idle) = keys.split_at(20);
-    near.commit().increment(BANK, account(20), -1).increment(BANK, account(39), 1).send().await.unwrap();
+    assert!(
+        near.commit()
+            .increment(BANK, account(20), -1)
+            .increment(BANK, account(39), 1)
+            .send()
+            .await
+            .unwrap()
+            .committed()
+    );
 
     let is_local = |receipt: &Receipt| receipt.basis == StalenessBasis::ReadLease;
     eventually!("a batch is local", bank.batch_get(idle.to_vec()).await.unwrap().receipts.iter().all(is_local));

@@ -79,7 +79,7 @@ async fn a_long_scan_of_a_full_disk_is_whole() {
     world.ok(&["keyspace", "create", "k", "--replication-factor", "1", "--groups", "2"]);
     let client = Client::connect(Config::new(world.router_address.clone())).await.unwrap();
     for key in 0..8 {
-        client.commit().put("k", key.to_string(), vec![1; 1 << 19]).send().await.unwrap();
+        assert!(client.commit().put("k", key.to_string(), vec![1; 1 << 19]).send().await.unwrap().committed());
     }
 
     let filler = format!("/proc/{}/root{}/filler", world.node(1).pid(), world.data_dir(1).display());

@@ -30,7 +30,7 @@ async fn slow_reads_without_the_right_to_write_do_not_starve() {
             sleep(Duration::from_millis(100)).await;
             t.get("a", newest).await
         };
-        auditor.transactions().within(DEADLINE).run(audit).await.unwrap();
+        assert!(auditor.transactions().within(DEADLINE).run(audit).await.unwrap().committed());
 
         let bill = async |t: fulcrum_client::Transaction| {
             let newest = t.get("a", "newest").await?.unwrap();
@@ -38,7 +38,7 @@ async fn slow_reads_without_the_right_to_write_do_not_starve() {
             t.put("b", "billed", newest);
             Ok::<_, Error>(())
         };
-        billing.transactions().within(DEADLINE).run(bill).await.unwrap();
+        assert!(billing.transactions().within(DEADLINE).run(bill).await.unwrap().committed());
     };
     tokio::select! {
         () = write => {}

@@ -63,7 +63,7 @@ impl Cursor {
 /// Leaves the first account with `amount` less than at its opening, and the last one with as much more.
 async fn transfer(client: &Client, amount: i64) {
     let commit = client.commit().put(BANK, account(0), value(BALANCE - amount, ROW_BYTES));
-    commit.put(BANK, account(ROWS - 1), value(BALANCE + amount, ROW_BYTES)).send().await.unwrap();
+    assert!(commit.put(BANK, account(ROWS - 1), value(BALANCE + amount, ROW_BYTES)).send().await.unwrap().committed());
 }
 
 async fn split(client: &Client) {
@@ -111,9 +111,9 @@ async fn without_transactions_a_scan_needs_no_cut_until_the_first_one_writes_int
     assert_eq!(survives.finish(other).await, Ok(TOTAL));
 
     // The groups forget the keys of this transaction, but not their range.
-    client.commit().put(BANK, "other/1", "1").put(BANK, "other/2", "1").send().await.unwrap();
+    assert!(client.commit().put(BANK, "other/1", "1").put(BANK, "other/2", "1").send().await.unwrap().committed());
     sleep(Duration::from_secs(11)).await;
-    client.commit().put(BANK, "other/1", "2").put(BANK, "other/2", "2").send().await.unwrap();
+    assert!(client.commit().put(BANK, "other/1", "2").put(BANK, "other/2", "2").send().await.unwrap().committed());
     assert_eq!(unaffected.finish(other).await, Ok(TOTAL));
 
     transfer(&client, 50).await;
@@ -146,7 +146,7 @@ async fn an_overtaken_scan_that_accepts_a_weaker_level_never_claims_to_be_whole_
     assert!(first.receipts.iter().all(|receipt| receipt.is_whole));
 
     let next = account(first.rows.len());
-    client.commit().put(BANK, account(0), "0").put(BANK, next, "200").send().await.unwrap();
+    assert!(client.commit().put(BANK, account(0), "0").put(BANK, next, "200").send().await.unwrap().committed());
     let second = page_after(first.resume.unwrap()).await;
     assert!(second.receipts.iter().all(|receipt| !receipt.is_whole && receipt.achieved == Level::Session));
     let third = page_after(second.resume.unwrap()).await;
@@ -187,7 +187,16 @@ async fn each_page_of_a_list_is_a_read_of_its_own() {
 #[ignore = "slow"]
 async fn a_thousand_abandoned_reads_displace_no_snapshot() {
     let (cluster, client, bank) = start_bank("sync", 4, 0).await;
-    client.commit().increment(BANK, account(0), -1).increment(BANK, account(1), 1).send().await.unwrap();
+    assert!(
+        client
+            .commit()
+            .increment(BANK, account(0), -1)
+            .increment(BANK, account(1), 1)
+            .send()
+            .await
+            .unwrap()
+            .committed()
+    );
     let snapshot = client.snapshot([BANK]).await.unwrap();
     bank.delete(account(0)).await.unwrap();
 

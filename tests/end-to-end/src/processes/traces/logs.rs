@@ -133,7 +133,7 @@ impl LoggingCluster {
         CURRENT.set(Some(context(5)));
         orders.get("k").submit(&pipeline).await.unwrap().await.unwrap_err();
         CURRENT.set(Some(context(6)));
-        client.commit().put("orders", "k", "3").await.unwrap();
+        assert!(client.commit().put("orders", "k", "3").await.unwrap().committed());
         CURRENT.set(Some(context(7)));
         client.commit().put("stock", "k", "3").await.unwrap_err();
         CURRENT.set(None);
