@@ -383,11 +383,9 @@ fn exit_of_import(
                 Some(RequestError::Denied { right: Right::Read, .. }),
             ) => failure
                 .remedy(format!("the import reads the keys to protect their values; grant `read`, or {WITHOUT_READ}")),
-            (Overwrite::NothingRead(_, quorum), Some(RequestError::NotEnoughReplicas { .. })) => {
-                failure.remedy(format!(
-                    "the import first reads each key from {quorum} replicas; start the missing ones, or {WITHOUT_READ}"
-                ))
-            }
+            (Overwrite::NothingRead(_, quorum), Some(RequestError::NoQuorum { .. })) => failure.remedy(format!(
+                "the import first reads each key from {quorum} replicas; start the missing ones, or {WITHOUT_READ}"
+            )),
             _ => failure,
         });
     }
@@ -597,7 +595,7 @@ mod tests {
         let denied = |right| RequestError::Denied { scope: "k".into(), right };
         for (error, helps) in [
             (denied(Right::Read), true),
-            (RequestError::NotEnoughReplicas { have: 2, need: 3 }, true),
+            (RequestError::NoQuorum { reachable: 2, required: 3 }, true),
             (denied(Right::Write), false),
         ] {
             let refused = RejectedRecord { line: 1, error: Error::Request(error), is_conflict: false };
