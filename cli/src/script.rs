@@ -351,6 +351,8 @@ fn parse_value(word: &Word, encodings: ScriptEncodings) -> Result<Bytes, SyntaxE
 /// Returns the start of a word, escaped for use in an error message.
 fn excerpt(word: &str) -> String {
     const LONGEST: usize = 24;
+    // The start of a URL no longer shows that it has a password.
+    let word = fulcrum_api::secret::mask(word);
     let dots = if word.chars().nth(LONGEST).is_some() { "..." } else { "" };
     let begin: String = word.chars().take(LONGEST).collect();
     format!("{}{dots}", begin.escape_debug())

@@ -1,7 +1,7 @@
 //! `fulcrum advise`, and the same prediction in the plan of `fulcrum keyspace alter`. The router computes the advice.
 
 use crate::args::AdviseArgs;
-use crate::context::{CommandResult, Context, show_plan};
+use crate::context::{CommandResult, Context, note};
 use crate::exit::{CliError, Exit, OrFail};
 use crate::render::{Paint, wrap};
 use fulcrum_advice::table::ModeTable;
@@ -27,7 +27,7 @@ pub(crate) async fn run(context: &Context, args: &AdviseArgs) -> CommandResult {
 /// Shows what a change of the mode or the primary zone will cost, if the cluster can predict that.
 pub(super) async fn show_prediction(admin: &Admin, name: &str, spec: &KeyspaceSpec) {
     if let Ok(Some(table)) = tokio::time::timeout(PREDICTION_TIMEOUT, prediction(admin, name, spec)).await {
-        show_plan(render(&table, Paint::for_stderr()));
+        note(format!("plan: {}", render(&table, Paint::for_stderr())));
     }
 }
 

@@ -40,9 +40,10 @@ pub fn note(text: impl Display) {
     write_message(&text.to_string());
 }
 
-/// Announces a step that can overwrite or destroy data. Every command does so before it changes anything.
+/// Announces a step that can overwrite or destroy data, in one line. Every command does so before it changes anything,
+/// and thus before the cluster has checked a name.
 pub fn show_plan(step: impl Display) {
-    note(format!("plan: {step}"));
+    note(harmless_line(&format!("plan: {step}")));
 }
 
 /// Fails unless the user confirms a step: with `--yes`, or by answering `question` on a terminal.

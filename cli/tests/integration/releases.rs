@@ -176,12 +176,16 @@ async fn the_backups_of_each_release_are_restored() {
         let cluster = LocalCluster::start(fixture.options()).await.unwrap();
         let backups = fixture.path("backups").display().to_string();
         let token_file = format!("--token-file={}", fixture.path("root-token").display());
-        for command in
-            [&["backup", "verify", &backups][..], &["backup", "restore", &backups, "--metadata", &token_file]]
-        {
+        let run = |command: &[&str]| {
             let output = fulcrum(&cluster.router_address().to_string(), command, b"");
             assert!(output.status.success(), "{command:?}: {output:?}");
-        }
+            output.stdout
+        };
+        // The leaderless keyspaces are older than the last moment, so the restore needs its exact time.
+        let verified = run(&["backup", "verify", &backups, "-o", "json"]);
+        let verified: serde_json::Value = serde_json::from_slice(&verified).unwrap();
+        let last_moment = verified.as_array().unwrap().last().unwrap()["last_moment"].as_str().unwrap();
+        run(&["backup", "restore", &backups, "--at", last_moment, "--metadata", &token_file]);
         check_contents(&connect(cluster.router_address(), &fixture.root_token()), &fixture.answers.backup).await;
         check_access_tokens(&cluster, &fixture.answers).await;
         cluster.stop().await;

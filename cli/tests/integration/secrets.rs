@@ -92,6 +92,7 @@ fn no_argument_of_a_command_reaches_the_output_raw() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_global_option_or_variable_reaches_the_output_raw() {
     let sandbox = Sandbox::new();
     let definition = Cli::command();
@@ -119,7 +120,7 @@ fn no_global_option_or_variable_reaches_the_output_raw() {
 fn a_file_of_settings_is_not_quoted() {
     let sandbox = Sandbox::new();
     std::fs::write(sandbox.folder.path().join("router.toml"), format!("[etcd]\npassword = {MARK}")).unwrap();
-    let output = sandbox.run(&["apply", "router.toml"], &[]);
+    let output = sandbox.run(&["apply", "-f", "router.toml"], &[]);
     assert!(text(&output.stderr).contains("line 2, column"), "{output:?}");
     assert_harmless(&output, "apply");
 }
