@@ -175,8 +175,9 @@ impl<'a> Write<'a> {
     ///
     /// # Errors
     /// The pipeline stays full until the deadline, or no router issues a client id.
-    pub async fn submit(self, pipeline: &Pipeline) -> Result<PendingResponse<WriteResult>, Error> {
-        self.submit_as(pipeline, |result, _| Ok(result.into_written())).await
+    pub fn submit(self, pipeline: &Pipeline) -> impl Future<Output = Result<PendingResponse<WriteResult>, Error>> {
+        // An async function would store the write twice.
+        self.submit_as(pipeline, |result, _| Ok(result.into_written()))
     }
 
     /// Submits the request. `build` gives the result its type.

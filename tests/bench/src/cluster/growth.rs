@@ -108,7 +108,8 @@ async fn measure_reads(processes: &Processes, keyspace: &Keyspace, keys: u64) ->
 /// Looks up absent keys, which loads filters and no data.
 async fn load_filters(keyspace: &Keyspace, keys: u64) -> Result<()> {
     for first in (keys..keys + keys / KEYS_PER_LOOKUP).step_by(LOOKUP_BATCH as usize) {
-        keyspace.batch_get((first..first + LOOKUP_BATCH).map(scattered_key)).await.map_err(annotate)?;
+        let found = keyspace.batch_get((first..first + LOOKUP_BATCH).map(scattered_key)).await.map_err(annotate)?;
+        found.items.into_iter().try_for_each(|item| item.map(drop))?;
     }
     Ok(())
 }
