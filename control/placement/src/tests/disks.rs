@@ -2,8 +2,9 @@
 
 use super::KINDS;
 use super::world::{Layout, World};
-use crate::{AddKeyspace, UnsuitableNodes};
-use crate::{DiskReport, DiskShortage, Effect, RebuildBlocked, StoredReplica, ZoneShortage, assess};
+use crate::{
+    AddKeyspace, DiskReport, DiskShortage, Effect, RebuildBlocked, StoredReplica, UnsuitableNodes, ZoneShortage, assess,
+};
 use fastrand::Rng;
 use fulcrum_cluster::keyspace::KeyspaceOptions;
 use fulcrum_cluster::map::{ClusterId, ClusterMap, NodeInfo};
