@@ -111,6 +111,7 @@ fn weaken_recommends_the_weakest_tested_level_of_each_keyspace() {
 
     let commands = levels["commands"].as_array().unwrap().iter().map(|command| command.as_str().unwrap());
     let script = Vec::from_iter(commands.map(|command| command.replace("fulcrum", "f"))).join("; ");
-    let applied = run("--apply keyspaces.toml", &format!("{script}; f keyspace show feed | grep eventual"));
+    let applied =
+        run("--apply keyspaces.toml", &format!("{script}; f put feed k 1; f keyspace show feed | grep eventual"));
     assert!(applied.status.success(), "{applied:?}");
 }
