@@ -27,16 +27,24 @@ impl From<Unreachable> for Status {
     }
 }
 
+/// Whether a request was not sent, because no connection could be made.
+#[must_use]
+pub fn is_connect_error(status: &Status) -> bool {
+    causes(status).any(|cause| cause.is::<tonic::ConnectError>())
+}
+
+fn causes(error: &dyn std::error::Error) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
+    std::iter::successors(error.source(), |cause| cause.source())
+}
+
 /// Appends the messages of an error's causes to `text`. Skips each message that `text` already contains.
 #[must_use]
 pub fn chain_of(mut text: String, error: &(dyn std::error::Error + 'static)) -> String {
-    let mut source = error.source();
-    while let Some(cause) = source {
+    for cause in causes(error) {
         let cause_text = cause.to_string();
         if !text.contains(&cause_text) {
             text = format!("{text}: {cause_text}");
         }
-        source = cause.source();
     }
     text
 }

@@ -1,6 +1,7 @@
 //! The gRPC calls of the client, and the meaning of their failures.
 
 use crate::connection::transport::Transport;
+use fulcrum_api::error::is_connect_error;
 use fulcrum_api::wire::v1::admin_client::AdminClient;
 use fulcrum_api::wire::v1::backup_client::BackupClient;
 use fulcrum_api::wire::v1::kv_client::KvClient;
@@ -8,7 +9,6 @@ use fulcrum_api::wire::v1::transactions_client::TransactionsClient;
 use fulcrum_api::wire::{call_history, status, trace, v1};
 use fulcrum_cluster::limits::MAX_MESSAGE_BYTES;
 use fulcrum_types::{AttemptError, RequestError, TraceContext};
-use std::error::Error as _;
 use std::future::Future;
 use std::time::Duration;
 use tonic::{Request, Response, Status};
@@ -102,16 +102,4 @@ pub(crate) fn stream_failure(status: &Status) -> AttemptError {
         }
         other => other,
     }
-}
-
-/// Whether the attempt failed because no connection could be made.
-fn is_connect_error(status: &Status) -> bool {
-    let mut source = status.source();
-    while let Some(error) = source {
-        if error.is::<tonic::ConnectError>() {
-            return true;
-        }
-        source = error.source();
-    }
-    false
 }

@@ -5,7 +5,7 @@
 //! which Raft commits later. In addition, the code can come from this process, from a proxy or from etcd. Therefore
 //! only two signs prove that a write was not applied:
 //!
-//! 1. **The request was never sent.** tonic reports a failed connection attempt as a [`ConnectError`] in the error's
+//! 1. **The request was never sent.** tonic reports a failed connection attempt as a `ConnectError` in the error's
 //!    chain of sources. A request waits for its connection before any part of it is sent. A request is sent twice only
 //!    if etcd rejected its token (`is_stale_token`), and etcd does that before it proposes anything.
 //! 2. **etcd returned a known message.** etcd's messages begin with `etcdserver: `. `KNOWN_MESSAGES` lists the messages
@@ -28,9 +28,8 @@
 use crate::MetadataError;
 use crate::etcd::tls;
 use etcd_client::Error;
-use fulcrum_api::error::chain_of;
-use std::error::Error as _;
-use tonic::{ConnectError, Status};
+use fulcrum_api::error::{chain_of, is_connect_error};
+use tonic::Status;
 
 /// What an error reveals about a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -129,18 +128,6 @@ pub(crate) fn watch_refused(reason: &str) -> Error {
     Error::GRpcStatus(Status::failed_precondition(format!("{WATCH_REFUSED}{reason}")))
 }
 
-/// Whether the request was not sent because no connection could be made.
-fn is_connect_error(status: &Status) -> bool {
-    let mut source = status.source();
-    while let Some(error) = source {
-        if error.is::<ConnectError>() {
-            return true;
-        }
-        source = error.source();
-    }
-    false
-}
-
 pub(crate) fn for_read(error: &Error) -> MetadataError {
     MetadataError::Unavailable(explained(error))
 }
@@ -223,7 +210,7 @@ mod tests {
     #[test]
     fn a_request_without_a_connection_was_not_sent() {
         let refused = std::io::Error::from(std::io::ErrorKind::ConnectionRefused);
-        let status = Status::from_error(Box::new(ConnectError(Box::new(refused))));
+        let status = Status::from_error(Box::new(tonic::ConnectError(Box::new(refused))));
         let error = Error::GRpcStatus(status);
         assert_eq!(classify(&error), ErrorClass::NotSent);
         assert!(explained(&error).contains("connection refused"), "{}", explained(&error));
