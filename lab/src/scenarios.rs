@@ -47,7 +47,7 @@ mod write_skew;
 pub use report::{Curve, Outcome, Point, Report, StepReport, Verdict};
 
 use crate::lab::Lab;
-use serde::{Serialize, Serializer};
+use serde::Serialize;
 use stage::{Script, Stage};
 
 static ALL: [Scenario; 24] = [
@@ -123,21 +123,27 @@ impl Scenario {
 }
 
 /// A topic of the course. Most are from *Distributed systems for fun and profit* by Mikito Takada.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, strum::IntoStaticStr, strum::VariantArray)]
+#[serde(into = "&'static str")]
 pub enum Chapter {
     /// Partitioning and replication.
     Basics,
-    /// Assumptions about nodes, links and time.
-    SystemModels,
-    /// Consistency or availability during a partition.
-    Cap,
-    /// The impossibility of consensus under every schedule.
-    Flp,
-    /// Clocks and the order of events.
-    TimeAndOrder,
     /// Primary/backup and consensus.
     Replication,
+    /// Assumptions about nodes, links and time.
+    #[strum(to_string = "System models")]
+    SystemModels,
+    /// The impossibility of consensus under every schedule.
+    #[strum(to_string = "FLP")]
+    Flp,
+    /// Consistency or availability during a partition.
+    #[strum(to_string = "CAP")]
+    Cap,
+    /// Clocks and the order of events.
+    #[strum(to_string = "Time and order")]
+    TimeAndOrder,
     /// Replicas that accept conflicting writes.
+    #[strum(to_string = "Weak consistency")]
     WeakConsistency,
     /// Isolation, two-phase commit and locks.
     Transactions,
@@ -145,35 +151,11 @@ pub enum Chapter {
 
 impl Chapter {
     /// All topics, in the order of the course.
-    pub const ALL: [Self; 8] = [
-        Self::Basics,
-        Self::Replication,
-        Self::SystemModels,
-        Self::Flp,
-        Self::Cap,
-        Self::TimeAndOrder,
-        Self::WeakConsistency,
-        Self::Transactions,
-    ];
+    pub const ALL: &[Self] = <Self as strum::VariantArray>::VARIANTS;
 
     /// The heading of the topic.
     #[must_use]
-    pub const fn title(self) -> &'static str {
-        match self {
-            Self::Basics => "Basics",
-            Self::SystemModels => "System models",
-            Self::Cap => "CAP",
-            Self::Flp => "FLP",
-            Self::TimeAndOrder => "Time and order",
-            Self::Replication => "Replication",
-            Self::WeakConsistency => "Weak consistency",
-            Self::Transactions => "Transactions",
-        }
-    }
-}
-
-impl Serialize for Chapter {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(self.title())
+    pub fn title(self) -> &'static str {
+        self.into()
     }
 }

@@ -35,7 +35,7 @@ pub(crate) async fn run(context: &Context, command: &LabCommand, options: LabOpt
 /// Formats all scenarios, by chapter.
 fn list(paint: Paint) -> String {
     let mut text = String::new();
-    for chapter in Chapter::ALL {
+    for &chapter in Chapter::ALL {
         text += &format!("{}\n", paint.bold(chapter.title()));
         for scenario in scenarios::all().iter().filter(|scenario| scenario.chapter == chapter) {
             let id = paint.cyan(&format!("{:<ID_WIDTH$}", scenario.id));
