@@ -3,10 +3,10 @@
 use super::keys::KeyDistribution;
 use anyhow::anyhow;
 use fastrand::Rng;
-use std::str::FromStr;
 
 /// Type of an operation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub enum WorkloadOperation {
     /// Reads a key.
     Read,
@@ -23,19 +23,14 @@ pub enum WorkloadOperation {
 impl WorkloadOperation {
     /// Returns the name used in tables and JSON.
     #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            WorkloadOperation::Read => "read",
-            WorkloadOperation::Update => "update",
-            WorkloadOperation::Insert => "insert",
-            WorkloadOperation::Scan => "scan",
-            WorkloadOperation::ReadModifyWrite => "read-modify-write",
-        }
+    pub fn name(self) -> &'static str {
+        self.into()
     }
 }
 
 /// YCSB's core workloads.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display, strum::EnumString)]
+#[strum(ascii_case_insensitive, parse_err_ty = anyhow::Error, parse_err_fn = unknown_mix)]
 pub enum Mix {
     /// Update heavy: 50 % reads, 50 % updates.
     A,
@@ -80,15 +75,8 @@ impl Mix {
     }
 }
 
-impl FromStr for Mix {
-    type Err = anyhow::Error;
-
-    fn from_str(text: &str) -> anyhow::Result<Self> {
-        [Mix::A, Mix::B, Mix::C, Mix::D, Mix::E, Mix::F]
-            .into_iter()
-            .find(|mix| mix.to_string().eq_ignore_ascii_case(text))
-            .ok_or_else(|| anyhow!("unknown workload '{text}': use a letter from A to F"))
-    }
+fn unknown_mix(text: &str) -> anyhow::Error {
+    anyhow!("unknown workload '{text}': use a letter from A to F")
 }
 
 #[cfg(test)]
