@@ -15,7 +15,8 @@ use std::fmt;
 use std::time::Duration;
 
 /// What the caller should do about an error.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum ErrorAction {
     /// Ask another node, or refresh the cluster map and retry. The router or the client library does this.
     Redirect,

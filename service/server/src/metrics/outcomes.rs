@@ -1,6 +1,6 @@
 //! The labels `outcome` and `cause` of an error. They separate failures of the cluster from errors of the caller.
 
-use fulcrum_types::{AbortCause, ErrorAction, RequestError};
+use fulcrum_types::{AbortCause, RequestError};
 
 /// The outcomes of requests that the cluster failed to answer. Invalid requests and conflicts between transactions are
 /// answers.
@@ -9,14 +9,7 @@ pub(super) const FAILED_OUTCOMES: [&str; 4] = ["redirect", "retry", "check_outco
 /// Returns the name of the action that an error requires of the caller.
 #[must_use]
 pub fn action_name(error: &RequestError) -> &'static str {
-    match error.action() {
-        ErrorAction::Redirect => "redirect",
-        ErrorAction::Retry => "retry",
-        ErrorAction::RestartTransaction => "restart_transaction",
-        ErrorAction::FixRequest => "fix_request",
-        ErrorAction::CheckOutcome => "check_outcome",
-        ErrorAction::Operator => "operator",
-    }
+    error.action().into()
 }
 
 /// Returns the `outcome` label of an error. An unavailable group also aborts transactions. Such an abort has the
