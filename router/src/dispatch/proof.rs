@@ -23,22 +23,15 @@ use fulcrum_types::{
     Answer, Answered, CutOperation, GroupId, GroupPage, Index, Level, LogPosition, Mode, NodeId, NodeScan, Operation,
     Query, ReadRequest, Receipt, Role, ScanSource, StalenessBasis,
 };
-use std::fmt;
 
 /// A receipt that does not prove the requested guarantees.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{reason}: {node} responded for group {group} at entry {at}", node = responder.0, at = responder.1)]
 pub(crate) struct Violation {
     pub(crate) reason: ViolationReason,
     pub(crate) group: GroupId,
     /// The responding replica and its log position.
     pub(crate) responder: (NodeId, LogPosition),
-}
-
-impl fmt::Display for Violation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (node, at) = self.responder;
-        write!(f, "{}: {node} responded for group {} at entry {at}", self.reason, self.group)
-    }
 }
 
 /// Checks the receipt of a response against the request. Coalesced gets have equal options, so one check covers them.
