@@ -21,45 +21,36 @@ const PATH_CHARS_MAX: usize = 100;
 
 /// Why a call was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[derive(strum::IntoStaticStr, strum::VariantArray)]
+#[derive(strum::IntoStaticStr, strum::VariantArray, thiserror::Error)]
 #[strum(serialize_all = "snake_case")]
 pub(super) enum Reason {
+    #[error("no authorization header")]
     Missing,
+    #[error("the authorization header is not `Bearer fulcrum_<id>_<secret>`")]
     Malformed,
+    #[error("no such token; it was revoked or never existed")]
     Unknown,
+    #[error("wrong secret for the token")]
     WrongSecret,
+    #[error("the token has expired")]
     Expired,
+    #[error("this service has not received any tokens yet; check its connection to the metadata store")]
     NoTokensKnown,
+    #[error("too few shard-nodes have vouched for the stored tokens; start a majority")]
     UntrustedMetadata,
+    #[error(
+        "the caller did not send the cluster's internal secret; compare auth.internal_secret_file of all services: \
+         the secret must be the same"
+    )]
     NotInternal,
     /// The caller was authenticated but lacks a right.
+    #[error("the token lacks a right")]
     Denied,
 }
 
 impl Reason {
     fn label(self) -> &'static str {
         self.into()
-    }
-}
-
-impl fmt::Display for Reason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Reason::Missing => "no authorization header",
-            Reason::Malformed => "the authorization header is not `Bearer fulcrum_<id>_<secret>`",
-            Reason::Unknown => "no such token; it was revoked or never existed",
-            Reason::WrongSecret => "wrong secret for the token",
-            Reason::Expired => "the token has expired",
-            Reason::NoTokensKnown => {
-                "this service has not received any tokens yet; check its connection to the metadata store"
-            }
-            Reason::UntrustedMetadata => "too few shard-nodes have vouched for the stored tokens; start a majority",
-            Reason::NotInternal => {
-                "the caller did not send the cluster's internal secret; compare auth.internal_secret_file of all \
-                 services: the secret must be the same"
-            }
-            Reason::Denied => "the token lacks a right",
-        })
     }
 }
 
