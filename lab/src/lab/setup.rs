@@ -5,6 +5,7 @@
 
 use crate::lab::{CHECK_EVERY, KEYSPACES, Lab, LabError, spec};
 use crate::local_cluster::Zone;
+use fulcrum_api::wire::types::millis;
 use fulcrum_client::{Admin, Client, Config, KeyspaceSpec, PlacementChange};
 use fulcrum_cluster::{ClusterMap, KeyspaceOptions};
 use fulcrum_placement::PlacementTimeouts;
@@ -30,7 +31,7 @@ impl Lab {
             set_up_keyspace(&admin, name, mode, self.inner.groups).await?;
         }
 
-        let rebuild_after_ms = millis(PlacementTimeouts::default().rebuild_after);
+        let rebuild_after_ms = Some(millis(PlacementTimeouts::default().rebuild_after));
         admin.placement(PlacementChange { rebuild_after_ms, ..PlacementChange::default() }).await?;
         self.balance_while(&admin, unfinished_keyspace).await
     }
@@ -156,12 +157,8 @@ fn without_balancing() -> PlacementChange {
     let defaults = PlacementTimeouts::default();
     PlacementChange {
         rebalance_interval_ms: Some(0),
-        rebalance_after_ms: millis(defaults.rebalance_after),
-        failover_cooldown_ms: millis(defaults.failover_cooldown),
+        rebalance_after_ms: Some(millis(defaults.rebalance_after)),
+        failover_cooldown_ms: Some(millis(defaults.failover_cooldown)),
         ..PlacementChange::default()
     }
-}
-
-fn millis(time: Duration) -> Option<u64> {
-    u64::try_from(time.as_millis()).ok()
 }

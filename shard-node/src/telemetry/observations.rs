@@ -1,10 +1,10 @@
 //! Logs what the replicas report about themselves. The level of a line says whether an operator must act.
 
 use super::spaced;
+use fulcrum_api::wire::types::millis;
 use fulcrum_node::event::Observation;
 use fulcrum_replication::ProbationCause;
 use fulcrum_types::GroupId;
-use std::time::Duration;
 
 const MAY_BE_LOST: &str = "acknowledged writes may be lost; see `fulcrum failover report`";
 
@@ -177,10 +177,6 @@ pub(crate) fn log(keyspace: &str, observation: &Observation) {
             tracing::warn!(%group, keyspace, reason, "this replica took a new data id; {MAY_BE_LOST}");
         }
     }
-}
-
-fn millis(time: Duration) -> u64 {
-    time.as_millis() as u64
 }
 
 /// The group that an observation concerns.
