@@ -45,25 +45,31 @@ pub enum Conflicts {
 
 /// A part of the API that only some modes have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[derive(strum::VariantArray)]
+#[derive(strum::IntoStaticStr, strum::VariantArray)]
+#[strum(serialize_all = "lowercase")]
 pub enum Feature {
     /// Conditional writes. They need an order of writes.
     Conditions,
     /// Watches. They follow a log.
     Watches,
     /// `GetOutcome`. It needs the stored outcomes of a log.
+    #[strum(to_string = "outcome lookups")]
     OutcomeLookups,
     /// Writes with a causal context.
+    #[strum(to_string = "causal contexts")]
     CausalContexts,
     /// Requests with their own `read_quorum` or `write_quorum`.
     Quorums,
     /// Increments with a time to live. Without an order of writes, no single increment creates a counter.
+    #[strum(to_string = "increments with a time to live")]
     ExpiringCounters,
     /// Renewals of an expiry. A lease needs a mode in which no failover loses a write.
+    #[strum(to_string = "leases or locks")]
     Renewals,
     /// Snapshots. Their cut is a position in a log.
     Snapshots,
     /// Puts that keep the key's expiry. Without an order of writes, the accepting replica can lack the current value.
+    #[strum(to_string = "puts that keep the expiry")]
     KeptExpiries,
 }
 
@@ -220,18 +226,8 @@ impl Feature {
 
     /// The feature's name in errors.
     #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Feature::Conditions => "conditions",
-            Feature::Watches => "watches",
-            Feature::OutcomeLookups => "outcome lookups",
-            Feature::CausalContexts => "causal contexts",
-            Feature::Quorums => "quorums",
-            Feature::ExpiringCounters => "increments with a time to live",
-            Feature::Renewals => "leases or locks",
-            Feature::Snapshots => "snapshots",
-            Feature::KeptExpiries => "puts that keep the expiry",
-        }
+    pub fn name(self) -> &'static str {
+        self.into()
     }
 
     /// Whether only ordered modes have the feature. Otherwise only `leaderless` has it.
