@@ -100,7 +100,8 @@ pub struct SplitProposal {
 }
 
 /// Why a group splits.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum SplitReason {
     /// The group is too large.
     Size,

@@ -24,7 +24,7 @@ use fulcrum_api::wire::internal::{HandOverRequest, NodeStatusRequest, NodeStatus
 use fulcrum_metadata::{ClusterStore, StoreError, measurements};
 use fulcrum_metadata::{Leader, NodeLease, PlacementView, Replacement, SplitEnd};
 use fulcrum_os::Clock;
-use fulcrum_placement::{ClusterState, Effect, Placement, RebuildBlocked, SplitProposal, SplitReason, assess};
+use fulcrum_placement::{ClusterState, Effect, Placement, RebuildBlocked, SplitProposal, assess};
 use fulcrum_routing::timers::ISOLATION_TIMEOUT;
 use fulcrum_routing::{Backends, RoutingTable, isolated_nodes};
 use fulcrum_types::{GroupId, KeyspaceId, Mono, NodeId};
@@ -317,11 +317,7 @@ impl Placer {
         match with_deadline(store.plan_splits(leader, proposals)).await {
             Ok(planned) => {
                 for split in planned {
-                    let reason = match split.reason {
-                        SplitReason::Size => "size",
-                        SplitReason::Load => "load",
-                        SplitReason::Scale => "scale",
-                    };
+                    let reason: &str = split.reason.into();
                     tracing::info!(group = %split.parent, reason, "planned a split");
                     self.metrics.count_change("split");
                 }
