@@ -21,10 +21,8 @@ pub(crate) fn read_items(
 
 /// Returns the outcomes and the receipt of a write.
 pub(crate) fn write_outcomes(answered: Answered) -> Result<(Vec<WriteOutcome>, Receipt), RequestError> {
-    match answered.answer.written() {
-        Some(outcomes) => Ok((outcomes.to_vec(), answered.receipt)),
-        None => Err(unexpected_answer(&answered.answer)),
-    }
+    let outcomes = answered.answer.written().ok_or_else(|| unexpected_answer(&answered.answer))?;
+    Ok((outcomes.to_vec(), answered.receipt))
 }
 
 /// Creates the error for a response that does not match its request.
