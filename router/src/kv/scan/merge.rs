@@ -115,6 +115,7 @@ impl Page {
 }
 
 /// The rows of one group that the scan has read and not returned yet.
+#[derive(Default)]
 struct Buffer {
     group: GroupId,
     slots: SlotSet,
@@ -141,17 +142,7 @@ struct BufferedResponse {
 
 impl Buffer {
     fn new(group: GroupId, slots: SlotSet, start: Bytes) -> Self {
-        Self {
-            group,
-            slots,
-            rows: VecDeque::new(),
-            bytes: 0,
-            responses: VecDeque::new(),
-            next: Some(start),
-            was_read: false,
-            largest_row: None,
-            exceeded_limit: 0,
-        }
+        Self { group, slots, next: Some(start), ..Self::default() }
     }
 
     /// Takes the first row. The last row of a response releases that response.
@@ -177,6 +168,7 @@ struct OpenGroup<'a> {
 }
 
 /// The state of a scan between its reads.
+#[derive(Default)]
 pub(super) struct Merge {
     /// In ascending order of the groups.
     buffers: Vec<Buffer>,
@@ -197,16 +189,7 @@ pub(super) struct Merge {
 impl Merge {
     pub(super) fn new(range: &KeyRange, direction: Direction, limit: u64) -> Self {
         let position = if direction == Direction::Forward { range.start.clone() } else { range.end.clone() };
-        Self {
-            buffers: Vec::new(),
-            direction,
-            position,
-            rows_left: limit,
-            rows_returned: 0,
-            large_row_bytes: 0,
-            frontier_group: GroupId(0),
-            doublings: 0,
-        }
+        Self { direction, position, rows_left: limit, ..Self::default() }
     }
 
     /// Sets the groups and their slots. A group whose slots have changed starts again at the position, so that each key
