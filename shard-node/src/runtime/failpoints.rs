@@ -60,6 +60,7 @@ struct FailpointState {
 }
 
 /// The faults of one node.
+#[derive(Default)]
 pub(crate) struct Failpoints {
     file: PathBuf,
     state: Mutex<FailpointState>,
@@ -88,13 +89,7 @@ impl Failpoints {
              production data"
         );
 
-        let failpoints = Arc::new(Self {
-            file,
-            state: Mutex::default(),
-            changed: Condvar::new(),
-            clock_seconds: AtomicI64::new(0),
-            invalid_lines: AtomicU64::new(0),
-        });
+        let failpoints = Arc::new(Self { file, ..Self::default() });
         // The `.seen` file must exist even if no fault is active.
         failpoints.activate(failpoints.load());
 
