@@ -25,7 +25,7 @@ pub(super) struct Touch<'a> {
 }
 
 /// The history, indexed by transaction and by key.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Views<'a> {
     /// All keys. The index in this list is the number of a key.
     pub(super) keys: Vec<&'a TransactionKey>,
@@ -43,13 +43,7 @@ impl<'a> Views<'a> {
     /// Indexes a history, and adds the transactions that contradict themselves to `findings`.
     pub(super) fn of(transactions: &'a [Transaction], findings: &mut Findings) -> Self {
         let mut numbers: HashMap<&TransactionKey, usize> = HashMap::new();
-        let mut views = Views {
-            keys: Vec::new(),
-            touches: Vec::with_capacity(transactions.len()),
-            writers: HashMap::new(),
-            committed: Vec::new(),
-            ambiguous: HashSet::new(),
-        };
+        let mut views = Views { touches: Vec::with_capacity(transactions.len()), ..Views::default() };
 
         // Keys get their numbers in the order of their first use.
         for (place, transaction) in transactions.iter().enumerate() {
