@@ -38,7 +38,7 @@ impl ShardNode {
         metadata: Arc<dyn Metadata>,
         clock: Arc<dyn Clock>,
     ) -> Result<RunningShardNode, StartError> {
-        Self::start_in(Network::new(), config, metadata, clock).await
+        Self::start_in(Network::default(), config, metadata, clock).await
     }
 
     /// Starts a node in a [`Network`] that can interrupt its links.

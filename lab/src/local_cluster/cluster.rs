@@ -131,7 +131,7 @@ impl LocalCluster {
         check_nodes(&store, &data_dir, options.nodes).await?;
 
         // Start the nodes. Each one registers its address in the cluster map.
-        let network = Network::new();
+        let network = Network::default();
         let mut nodes = BTreeMap::new();
         for number in 1..=options.nodes {
             let config = ShardNodeConfig {

@@ -33,7 +33,7 @@ fn put(key: &'static str, value: Vec<u8>) -> Operation {
 #[test]
 fn a_retransmission_is_not_the_arrival_of_a_dropped_message() {
     let (recorder, began) = recorder();
-    let network = Network::new();
+    let network = Network::default();
     recorder.set_network(network.clone());
     network.partition_one_way(NodeId(1), NodeId(2));
     lock(&recorder.0).message_sent(route(1, 2), &vote(2));
@@ -56,7 +56,7 @@ fn recipients_of_losses(recorder: &Recorder) -> Vec<Value> {
 #[test]
 fn a_message_in_flight_is_lost_once_and_only_if_a_fault_drops_it() {
     let (recorder, _) = recorder();
-    let network = Network::new();
+    let network = Network::default();
     recorder.set_network(network.clone());
     for to in [2, 3, 4] {
         lock(&recorder.0).message_sent(route(1, to), &vote(2));

@@ -40,12 +40,6 @@ struct NetworkFaults {
 }
 
 impl Network {
-    /// Creates a network without faults.
-    #[must_use]
-    pub fn new() -> Self {
-        Self::default()
-    }
-
     /// Returns a clone for one node, which shows everything that the node does to `tap`.
     #[must_use]
     pub fn with_tap(&self, tap: Arc<dyn Tap>) -> Self {
@@ -146,7 +140,7 @@ mod tests {
 
     #[test]
     fn partitions_have_a_direction() {
-        let network = Network::new();
+        let network = Network::default();
         let [a, b, c] = [1, 2, 3].map(NodeId);
         network.partition_one_way(a, b);
         network.partition_between(b, c);

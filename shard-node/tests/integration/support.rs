@@ -36,7 +36,7 @@ impl Cluster {
         let metadata = EmbeddedMetadata::in_memory(id.clone(), Arc::new(SystemClock));
         let store = ClusterStore::open(Arc::new(metadata.clone()), id).await.unwrap();
         let directories = (1..=nodes).map(|node| (node, tempfile::tempdir().unwrap())).collect();
-        let mut cluster = Self { metadata, store, network: Network::new(), directories, nodes: BTreeMap::new() };
+        let mut cluster = Self { metadata, store, network: Network::default(), directories, nodes: BTreeMap::new() };
         for node in 1..=nodes {
             cluster.start_node(node).await;
         }
