@@ -15,22 +15,13 @@ use std::collections::BTreeMap;
 
 /// Completes stored certificates with what the node knows about their groups.
 pub(super) struct CertificateEncoder {
-    node: NodeId,
-    replicas: Vec<GroupStatus>,
-    bases: BTreeMap<GroupId, VersionBases>,
-    with_entries: bool,
+    pub(super) node: NodeId,
+    pub(super) replicas: Vec<GroupStatus>,
+    pub(super) bases: BTreeMap<GroupId, VersionBases>,
+    pub(super) with_entries: bool,
 }
 
 impl CertificateEncoder {
-    pub(super) fn new(
-        node: NodeId,
-        replicas: Vec<GroupStatus>,
-        bases: BTreeMap<GroupId, VersionBases>,
-        with_entries: bool,
-    ) -> Self {
-        Self { node, replicas, bases, with_entries }
-    }
-
     /// Encodes the `stored` certificates of `group`, or of all groups if it is `None`.
     pub(super) fn into_response(
         mut self,

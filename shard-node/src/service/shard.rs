@@ -133,10 +133,10 @@ impl internal::shard_server::Shard for ShardService {
 
         let stored = self.context.inquire(|to| Inquiry::Certificates(group, to)).await?;
         let stored = stored.map_err(|error| error_to_status(&RequestError::Stopped { reason: error.to_string() }))?;
-        let (node, groups) = self.context.inquire(Inquiry::Status).await?;
+        let (node, replicas) = self.context.inquire(Inquiry::Status).await?;
         let bases = self.context.inquire(Inquiry::VersionBases).await?;
 
-        let encoder = CertificateEncoder::new(node.node, groups, bases, request.with_entries);
+        let encoder = CertificateEncoder { node: node.node, replicas, bases, with_entries: request.with_entries };
         Ok(Response::new(encoder.into_response(stored, group)))
     }
 
