@@ -6,17 +6,12 @@
 //!
 //! It also measures the free space, and deletes the files that a salvage has set aside once no group needs them.
 
-use bytes::Bytes;
 use fulcrum_api::platform;
 use fulcrum_os::Clock;
 use fulcrum_os::entropy::random_u64;
 use fulcrum_os::machine::boot_id;
-use fulcrum_storage::{
-    Backend, Batch, BatchDone, BatchId, DiskSpace, Fullness, PinId, Reader, RecordIter, Space, Splits, StorageError,
-    set_aside_folder,
-};
-use fulcrum_storage::{Generation, IncomingTables, StoredState, disks};
-use fulcrum_types::{Direction, GroupId, KeyRange, Mono};
+use fulcrum_storage::{Backend, BatchDone, DiskSpace, Store, disks, set_aside_folder};
+use fulcrum_types::Mono;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::io::ErrorKind;
@@ -243,127 +238,9 @@ fn delete_set_aside_files(folder: &Path) {
     }
 }
 
-/// Storage backend that measures the duration of its writes.
-pub(crate) struct WatchedBackend {
-    pub(crate) backend: Box<dyn Backend>,
-    pub(crate) watch: Arc<DiskWatch>,
-}
-
-impl Backend for WatchedBackend {
-    fn submit(&mut self, id: BatchId, batch: Arc<Batch>, sync: bool) {
-        self.watch.write_begins();
-        self.backend.submit(id, batch, sync);
-    }
-
-    fn wants_checkpoint(&mut self, deferred: &Batch) -> bool {
-        self.backend.wants_checkpoint(deferred)
-    }
-
-    fn checkpoint(&mut self, deferred: Arc<Batch>) {
-        self.backend.checkpoint(deferred);
-    }
-
-    fn forget(&mut self, space: Space, range: &KeyRange) {
-        self.backend.forget(space, range);
-    }
-
-    fn snapshot(&self, group: Option<GroupId>) -> Box<dyn Reader + Send> {
-        self.backend.snapshot(group)
-    }
-
-    fn stored_state(&self, group: GroupId) -> Option<StoredState> {
-        self.backend.stored_state(group)
-    }
-
-    fn receive_tables(&mut self, group: GroupId, generation: Generation) -> Option<IncomingTables> {
-        self.backend.receive_tables(group, generation)
-    }
-
-    fn queued_bytes(&self) -> usize {
-        self.backend.queued_bytes()
-    }
-
-    fn pin(&mut self, id: PinId, newer: Vec<Batch>, delay: Duration) {
-        self.backend.pin(id, newer, delay);
-    }
-
-    fn pin_room(&self) -> fulcrum_storage::PinRoom {
-        self.backend.pin_room()
-    }
-
-    fn pin_costs(&self) -> Arc<fulcrum_storage::PinCosts> {
-        self.backend.pin_costs()
-    }
-
-    fn allow_pinned_copies(&mut self, bytes: u64) {
-        self.backend.allow_pinned_copies(bytes);
-    }
-
-    fn unpin(&mut self, group: GroupId, label: Option<&[u8]>) {
-        self.backend.unpin(group, label);
-    }
-
-    fn written_pin(&self, id: &PinId) -> Option<Box<dyn Reader + Send>> {
-        self.backend.written_pin(id)
-    }
-
-    fn pins(&self, group: GroupId) -> Vec<(PinId, Box<dyn Reader + Send>)> {
-        self.backend.pins(group)
-    }
-
-    fn splits(&self) -> &dyn Splits {
-        self.backend.splits()
-    }
-
-    fn splits_mut(&mut self) -> &mut dyn Splits {
-        self.backend.splits_mut()
-    }
-
-    fn fullness(&self) -> Fullness {
-        self.backend.fullness()
-    }
-
-    fn spare_bytes(&self) -> u64 {
-        self.backend.spare_bytes()
-    }
-
-    fn missing_bytes(&self) -> u64 {
-        self.backend.missing_bytes()
-    }
-
-    fn limits(&self) -> fulcrum_storage::DiskLimits {
-        self.backend.limits()
-    }
-
-    fn want_space(&mut self) {
-        self.backend.want_space();
-    }
-
-    fn state_bytes(&self, group: GroupId) -> u64 {
-        self.backend.state_bytes(group)
-    }
-
-    fn take_damage(&mut self) -> Vec<StorageError> {
-        self.backend.take_damage()
-    }
-
-    fn counts(&self) -> fulcrum_storage::StorageCounts {
-        self.backend.counts()
-    }
-
-    fn close(self: Box<Self>) -> Result<(), StorageError> {
-        self.backend.close()
-    }
-}
-
-impl Reader for WatchedBackend {
-    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        self.backend.get(space, key)
-    }
-
-    fn walk<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
-        self.backend.walk(space, start, end, direction)
-    }
+/// Returns a store whose writes `watch` times.
+pub(crate) fn watched_store(backend: Box<dyn Backend>, watch: Arc<DiskWatch>) -> Store {
+    Store::new(backend).on_submit(move || watch.write_begins())
 }
 
 /// Returns the callback that the storage writer calls after each batch.
@@ -403,8 +280,8 @@ mod tests {
         let disk = MemoryDisk::new();
         let report = notifier(watch.clone(), |_| {});
         let (backend, _) = disk.open(report.clone());
-        let mut backend = WatchedBackend { backend: Box::new(backend), watch: watch.clone() };
-        backend.submit(BatchId(1), Arc::new(Batch::default()), true);
+        let mut store = watched_store(Box::new(backend), watch.clone());
+        store.checkpoint();
         clock.advance(Duration::from_millis(400));
         watch.write_is_throttled();
         clock.advance(Duration::from_millis(400));

@@ -8,7 +8,7 @@ use crate::config::ShardNodeConfig;
 use crate::config::memory::MemoryShares;
 use crate::metadata::version_file::VersionFile;
 use crate::metadata::{Membership, MetadataConnection, PlacementContext, Subscribers};
-use crate::runtime::disk_watch::{DiskWatch, WatchedBackend, notifier};
+use crate::runtime::disk_watch::{DiskWatch, notifier, watched_store};
 use crate::runtime::effects::{Effects, GroupCaller};
 use crate::runtime::event_loop::EventLoop;
 use crate::runtime::failpoints::Failpoints;
@@ -35,7 +35,7 @@ use fulcrum_server::metrics::{Metrics, register_metadata};
 use fulcrum_server::metrics_server::{MetricsServer, Readiness};
 use fulcrum_server::tls::{Dialer, Port, Tls};
 use fulcrum_storage::disks::{self, Callbacks};
-use fulcrum_storage::{DataDirectoryOwner, DiskOptions, StorageError, Store, check_format, salvage, set_aside_folder};
+use fulcrum_storage::{DataDirectoryOwner, DiskOptions, StorageError, check_format, salvage, set_aside_folder};
 use fulcrum_types::BootId;
 use prometheus::Registry;
 use std::net::SocketAddr;
@@ -250,7 +250,7 @@ impl SharedParts {
             opened => opened?,
         };
         let crashes = Crashes::at_start(&config.data_dir, clean, self.clock.now().wall_ms);
-        let store = Store::new(Box::new(WatchedBackend { backend, watch: disk.clone() }));
+        let store = watched_store(backend, disk.clone());
 
         let mut settings = NodeSettings {
             cache_bytes: memory.hot_records,

@@ -58,6 +58,7 @@ enum AccessKind {
 /// The store of a node, with deferred writes. See the documentation of the [crate].
 pub struct Store {
     backend: Box<dyn Backend>,
+    on_submit: Box<dyn Fn() + Send>,
 
     /// The changes that the next checkpoint writes. They are newer than those of `open`.
     deferred: Batch,
@@ -103,6 +104,7 @@ impl Store {
             filters: backend.splits().slot_filters(),
             forks: BTreeMap::new(),
             backend,
+            on_submit: Box::new(|| {}),
             deferred: Batch::default(),
             is_deferring: false,
             changes: 0,
@@ -119,6 +121,13 @@ impl Store {
             encode_buffer: Vec::new(),
             accesses: RefCell::default(),
         }
+    }
+
+    /// Calls `notify` just before each batch goes to the backend.
+    #[must_use]
+    pub fn on_submit(mut self, notify: impl Fn() + Send + 'static) -> Self {
+        self.on_submit = Box::new(notify);
+        self
     }
 
     /// Runs `change`, and defers its changes: they bypass the journal, and only a checkpoint writes them. A crash undoes
@@ -360,6 +369,7 @@ impl Store {
         self.has_unsynced_writes = !sync;
 
         self.in_flight = Some(BatchInFlight { id, batch: batch.clone(), deferred: deferred.clone() });
+        (self.on_submit)();
         self.backend.submit(id, batch, sync);
         if let Some(deferred) = deferred {
             self.backend.checkpoint(deferred);
