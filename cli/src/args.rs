@@ -246,7 +246,7 @@ pub enum Command {
     /// and sends no load.
     #[command(after_help = "Examples:\n  fulcrum advise orders --within 50ms\n  fulcrum advise orders -v")]
     Advise(AdviseArgs),
-    /// Test a program against stale reads, repeated transactions and lost responses
+    /// Test a program against stale reads, retries and lost responses
     ///
     /// The command runs against an empty cluster at FULCRUM_ROUTER. Weak reads are stale, transactions repeat,
     /// responses get lost and watches break. No second writer comes between a read and a write, so only your own
