@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"net"
 	"os"
+	"regexp"
 	"strconv"
 	"strings"
 	"sync/atomic"
@@ -77,8 +78,13 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
+// secretPattern matches a token or PEM text. The error of a missing file would quote it, if it is in place of a path.
+var secretPattern = regexp.MustCompile(`fulcrum_\w+_[0-9a-f]{32}|-----BEGIN`)
+
 func (c Config) check() error {
 	switch {
+	case secretPattern.MatchString(c.TokenFile + c.CAFile + c.CertFile + c.KeyFile):
+		return invalid("a token or PEM text is in place of a path; set the path of its file")
 	case c.Timeout < time.Millisecond:
 		return invalid("Config.Timeout is %v; use a duration such as 10*time.Second", c.Timeout)
 	case c.Token != "" && c.TokenFile != "":

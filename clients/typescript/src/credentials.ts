@@ -31,6 +31,14 @@ export interface SecurityOptions {
   tls?: TlsOptions;
 }
 
+const SECRET = /fulcrum_\w+_[0-9a-f]{32}|-----BEGIN/;
+
+/** Reads a file of credentials. The error of a missing file would quote a secret that is in place of its path. */
+function readText(path: string): string {
+  if (SECRET.test(path)) throw new TypeError('a token or PEM text is in place of a path; pass the path of its file');
+  return readFileSync(path, 'utf8');
+}
+
 /** An empty variable counts as unset. */
 export const variable = (name: string): string | undefined => process.env[`FULCRUM_${name}`]?.trim() || undefined;
 
@@ -59,7 +67,7 @@ function tokenSource({ token, tokenFile }: SecurityOptions): (() => string) | un
   if (token) return typeof token === 'string' ? () => token : token;
 
   const path = tokenFile ?? variable('TOKEN_FILE');
-  if (path) return () => readFileSync(path, 'utf8');
+  if (path) return () => readText(path);
 
   const text = variable('TOKEN');
   return text ? () => text : undefined;
@@ -73,7 +81,7 @@ function checkedToken(text: unknown): string {
 
 function secureContextOf({ ca, cert, key, caFile, certFile, keyFile, passphrase }: TlsOptions): SecureContext {
   const read = (path?: string) => {
-    const pem = path && readFileSync(path, 'utf8');
+    const pem = path && readText(path);
     if (path && !pem?.includes('-----END')) throw new TypeError(`${path} is not a PEM file`);
     return pem;
   };

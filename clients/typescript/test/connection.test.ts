@@ -27,6 +27,8 @@ describe('connecting', { concurrency: true }, () => {
       ),
     );
     await assert.rejects(connect(cluster.router, { tokenFile: 'no-such-file' }).ready(), /cannot load the token/);
+    const misplaced = connect(cluster.router, { tokenFile: `fulcrum_root_${'a'.repeat(64)}` });
+    await assert.rejects(misplaced.ready(), /^(?!.*aaaa).*in place of a path/);
     await assert.rejects(startDevCluster({ program: 'no-such-program' }), /set FULCRUM_PROGRAM/);
   });
 

@@ -16,6 +16,7 @@ ADDRESS = re.compile(r"(?P<scheme>https?://)?\[?(?P<host>[^/\],]+)]?:(?P<port>\d
 LOOPBACK_HOST = re.compile(r"localhost|127(\.\d+){3}|::1")
 PORT_MAX = 65535
 TOKEN = re.compile(r"[!-~]+")
+SECRET = re.compile(r"fulcrum_\w+_[0-9a-f]{32}|-----BEGIN")
 
 File = str | os.PathLike[str]
 log = logging.getLogger("fulcrum")
@@ -66,6 +67,10 @@ class Credentials:
         self.tls = tls or _tls_from_environment()
         self._context: ssl.SSLContext | None = None
         self._loaded_files: object = None
+
+        # The errors of files quote their paths.
+        if SECRET.search(f"{token_file} {self.tls}"):
+            raise InvalidError("a token or PEM text is in place of a path; nothing was sent; pass the path of its file")
 
         # Wrong files fail at the start of a program. A function may not work yet.
         self.context()

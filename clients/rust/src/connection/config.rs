@@ -7,6 +7,7 @@ use crate::connection::token::Token;
 use crate::connection::transport::Transport;
 use crate::timers::{DEFAULT_CONNECT_TIMEOUT, DEFAULT_DEADLINE, TIME_LIMIT_MAX};
 use crate::values::error::Error;
+use fulcrum_api::secret::mask;
 use fulcrum_api::tls::{ClientFiles, ClientTls};
 use fulcrum_types::TraceContext;
 use std::ffi::OsString;
@@ -100,7 +101,7 @@ impl Tls {
     }
 
     fn open(self) -> Result<Arc<ClientTls>, Error> {
-        ClientTls::open(self.0).map(Arc::new).map_err(|error| Error::Config { reason: error.to_string() })
+        ClientTls::open(self.0).map(Arc::new).map_err(|error| Error::Config { reason: mask(&error.to_string()) })
     }
 }
 

@@ -3,6 +3,7 @@
 
 use crate::values::error::Error;
 use fulcrum_api::secret;
+use fulcrum_api::secret::mask;
 use http::HeaderValue;
 use parking_lot::Mutex;
 use std::fmt;
@@ -150,7 +151,7 @@ impl LoadedToken {
     fn read(path: &Path) -> Result<Self, Error> {
         // Read the time before the content. If the file changes between the two reads, the next check reloads it.
         let modified_at = modification_time(path);
-        let name = path.display();
+        let name = mask(&path.to_string_lossy());
         let text = std::fs::read_to_string(path)
             .map_err(|error| Error::Config { reason: format!("cannot read the token file {name}: {error}") })?;
 
@@ -196,6 +197,14 @@ mod tests {
         std::fs::write(&path, "hunter2").unwrap();
         let error = Token::from_file(&path).unwrap_err().to_string();
         assert!(error.contains("token") && !error.contains("hunter2"), "{error}");
+    }
+
+    #[test]
+    fn errors_do_not_repeat_a_token_in_place_of_a_path() {
+        let as_tls = crate::Config::new("localhost:1").tls(crate::Tls::by(text('a'))).unwrap_err();
+        for error in [Token::from_file(Path::new(&text('a'))).unwrap_err(), as_tls] {
+            assert!(error.to_string().contains("00ff_***") && !error.to_string().contains("aaaa"), "{error}");
+        }
     }
 
     #[test]

@@ -415,14 +415,17 @@ async fn a_session_is_sent_and_observes_all_receipts() {
     let (fake, client) = connected().await;
     let session = Session::new();
     let transactions = client.transactions().in_session(&session);
-    assert!(transactions
-        .run(async |t| -> Result<_, Error> {
-            t.get("accounts", "anne").await?;
-            t.put("accounts", "anne", "3");
-            Ok(())
-        })
-        .await
-        .unwrap().committed());
+    assert!(
+        transactions
+            .run(async |t| -> Result<_, Error> {
+                t.get("accounts", "anne").await?;
+                t.put("accounts", "anne", "3");
+                Ok(())
+            })
+            .await
+            .unwrap()
+            .committed()
+    );
     assert_eq!(session.token().groups[&fulcrum_types::GroupId(1)].index.0, 3);
     fake.with(|state| {
         let seen = &state.transactions.commits[0].session.groups[&GroupId(1)];

@@ -85,10 +85,10 @@ impl fmt::Debug for EtcdConfig {
 }
 
 impl EtcdConfig {
-    /// The endpoints as one string, for messages.
+    /// The endpoints as one string without passwords, for messages.
     #[must_use]
     pub fn shown(&self) -> String {
-        self.endpoints.join(", ")
+        fulcrum_api::secret::mask(&self.endpoints.join(", "))
     }
 
     fn is_encrypted(&self) -> bool {

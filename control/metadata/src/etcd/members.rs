@@ -15,6 +15,7 @@ use crate::timers::{OVERDUE_AFTER, PING_EVERY, PONG_WITHIN, SILENT_FOR};
 use crate::{LeaseId, MetadataError, StoreMember};
 use etcd_client::{Client, ConnectOptions, Error, MemberListResponse};
 use fulcrum_api::config::{ConfigError, Validate};
+use fulcrum_api::secret::mask;
 use fulcrum_api::task;
 use std::future::Future;
 use std::pin::pin;
@@ -205,7 +206,7 @@ impl Members {
         let timeouts = &self.members[cursor.endpoint()].timeouts;
         let answer = result.unwrap_or_else(|_| {
             timeouts.send_replace(());
-            let asked = &self.config.endpoints[cursor.endpoint()];
+            let asked = mask(&self.config.endpoints[cursor.endpoint()]);
             Answer::TimedOut(format!("no response from {asked} within {} ms", time_limit.as_millis()))
         });
         // Dropping the cursor selects the first endpoint of the next request.
@@ -225,7 +226,7 @@ impl Members {
             match self.ask_one(endpoint, request).await {
                 Ok(answer) => return Answer::Success(answer),
                 Err(MemberError::NotSent(error)) => {
-                    reason = format!("{}: {}", self.config.endpoints[endpoint], explained(&error));
+                    reason = format!("{}: {}", mask(&self.config.endpoints[endpoint]), explained(&error));
                 }
                 Err(MemberError::Failed(error)) => return Answer::Failed(error),
             }

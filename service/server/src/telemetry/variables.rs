@@ -59,7 +59,8 @@ impl Variables {
             "always_off" => 0.0,
             "traceidratio" => self.ratio()?,
             _ => {
-                return self.ignore(NAME, "use always_on, always_off or traceidratio, or their forms with parentbased_");
+                return self
+                    .ignore(NAME, "use always_on, always_off or traceidratio, or their forms with parentbased_");
             }
         };
         Some(if rule.is_some() { Sampler::ParentBased(ratio) } else { Sampler::ByTraceId(ratio) })
