@@ -1,3 +1,5 @@
+//! Which keyspaces satisfy the options that a call names.
+
 use crate::keyspace::{Alteration, Keyspace, KeyspaceSpec, OPTIONS, Scaling, SpecField};
 use crate::slot_table::SlotTable;
 use fulcrum_types::{GroupId, KeyspaceId, SLOTS};
