@@ -1,5 +1,7 @@
 """The credentials of a client."""
 
+from typing import Any
+
 import pytest
 
 import fulcrum
@@ -12,7 +14,7 @@ import fulcrum
         {"tls": fulcrum.Tls("ca.pem", "client.pem", "-----BEGIN PRIVATE KEY-----\naaaa")},
     ],
 )
-def test_a_secret_in_place_of_a_path_is_not_quoted(options):
+def test_a_secret_in_place_of_a_path_is_not_quoted(options: dict[str, Any]) -> None:
     with pytest.raises(fulcrum.InvalidError, match="in place of a path") as raised:
         fulcrum.connect("127.0.0.1:1", **options)
     assert "aaaa" not in str(raised.value)
