@@ -73,7 +73,7 @@ fn benchmarks_run_after_one_release_build_with_the_services() {
     let xtask = Xtask::new(&["bench", "--json"]).env("FULCRUM_ETCD", "etcd");
     let output = xtask.replace("cargo", "echo $*").replace("release/fulcrum-bench", "echo $*").output();
     assert_eq!(output.status.code(), Some(0));
-    let calls = "build --locked --release --workspace \
+    let calls = "build --locked --release --workspace --exclude=fulcrum-sim-hosts --exclude=fulcrum-cost \
                  --bin fulcrum-bench --bin fulcrum-shard-node --bin fulcrum-router\n--json\n";
     assert_eq!(String::from_utf8_lossy(&output.stdout), calls);
 }
