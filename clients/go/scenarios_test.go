@@ -52,7 +52,6 @@ type scenario struct {
 }
 
 func TestScenarios(t *testing.T) {
-	t.Parallel()
 	var file struct {
 		Keyspaces map[string]*fulcrum.KeyspaceSpec
 		Scenarios map[string][]object
@@ -66,7 +65,10 @@ func TestScenarios(t *testing.T) {
 	clients := []*fulcrum.Client{connect(t, fulcrum.Config{}), connect(t, fulcrum.Config{})}
 	for name, steps := range file.Scenarios {
 		t.Run(name, func(t *testing.T) {
-			t.Parallel()
+			// Megabytes of values delay the other calls of an unoptimised cluster beyond their deadlines.
+			if !slices.ContainsFunc(steps, func(step object) bool { return step["size"] != nil }) {
+				t.Parallel()
+			}
 			s := scenario{
 				clients, map[string]object{}, map[string]*fulcrum.Lock{}, map[string]*fulcrum.Watch[string]{},
 				map[string]*fulcrum.Snapshot{},

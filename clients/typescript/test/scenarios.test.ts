@@ -207,18 +207,24 @@ function failure(error: unknown): Json {
   return { error: error.code, nothing_applied: error.nothingApplied, message: error.message };
 }
 
-describe('the shared scenarios', { concurrency: true }, () => {
+function declare([name, steps]: [string, Json[]]): void {
+  it(name, { timeout: 90_000 }, async (t) => {
+    const scenario = new Scenario();
+    t.after(() => Promise.all([...scenario.locks.values()].map((lock) => lock?.release())));
+    t.after(() => Promise.all([...scenario.watches.values()].map((watch) => watch.close())));
+    await scenario.run(steps);
+  });
+}
+
+describe('the shared scenarios', () => {
   before(async () => {
     clients.push(connect(cluster.router, PATIENT));
     for (const [name, spec] of Object.entries<Json>(file.keyspaces)) await db.createKeyspace(name, spec);
   });
 
-  for (const [name, steps] of Object.entries<Json[]>(file.scenarios)) {
-    it(name, { timeout: 90_000 }, async (t) => {
-      const scenario = new Scenario();
-      t.after(() => Promise.all([...scenario.locks.values()].map((lock) => lock?.release())));
-      t.after(() => Promise.all([...scenario.watches.values()].map((watch) => watch.close())));
-      await scenario.run(steps);
-    });
-  }
+  // Megabytes of values delay the other calls of an unoptimised cluster beyond their deadlines.
+  const scenarios = Object.entries<Json[]>(file.scenarios);
+  const isLarge = ([, steps]: [string, Json[]]) => steps.some((step) => step.size);
+  describe('side by side', { concurrency: true }, () => scenarios.filter((one) => !isLarge(one)).forEach(declare));
+  describe('alone', () => scenarios.filter(isLarge).forEach(declare));
 });
