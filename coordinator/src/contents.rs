@@ -177,7 +177,7 @@ impl Contents<'_> {
         let lock_names = fences.iter().map(|fence| (&fence.keyspace, &fence.what.name, true));
         let bounded_keys = writes
             .iter()
-            .filter(|write| write.what.mutation.at_least().is_some())
+            .filter(|write| write.what.mutation.is_bounded())
             .map(|write| (&write.keyspace, &write.what.key, false));
 
         let (keyspace, key, is_fence) = condition_keys

@@ -419,7 +419,8 @@ impl Coordinator {
                 }
 
                 let versions = Contents { map: &map, request }.versions(&parts);
-                let outcome = CommitOutcome::Committed { versions, rounds };
+                let outcome =
+                    CommitOutcome::Committed { versions, rounds, appended_keys: request.appended_keys(&parts) };
                 Ok(Committed { outcome, receipts })
             }
             Reply::ConditionFailed { group, condition, current, receipts } => {

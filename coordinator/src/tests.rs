@@ -242,7 +242,7 @@ async fn versions_are_returned_in_the_order_of_the_writes() {
     let map = map();
     let orders = map.keyspace_by_name("orders").unwrap();
     let expected = NAMES.map(|name| version(orders.group_of(name.as_bytes())));
-    let outcome = CommitOutcome::Committed { versions: expected.to_vec(), rounds: 1 };
+    let outcome = CommitOutcome::Committed { versions: expected.to_vec(), rounds: 1, appended_keys: Vec::new() };
     assert_eq!(committed.outcome, outcome);
 }
 

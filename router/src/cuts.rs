@@ -1,21 +1,23 @@
 //! Consistent cuts, which backups and snapshots share.
 //!
 //! - [`Cutter`] sends the steps that `fulcrum_two_phase::cut` decides.
-//! - [`Snapshots`] lets the clients that wait for a snapshot share a cut.
+//! - [`Snapshots`] pins the groups for one reader, or lets the readers that wait share a cut.
 //! - [`owner_at`] directs reads to the groups that owned the keys at the cut.
 //!
 //! Routers do not store a finished cut. The client sends it with every call, so any router can continue.
 
 mod homes;
 mod keyspace;
+mod pins;
 mod reader;
 mod snapshots;
 
 pub(crate) use keyspace::{
-    decode_charged, decode_with_map, names_snapshot, owner_at, owners_at, request_at, snapshot_of,
+    decode_charged, decode_with_map, names_snapshot, owner_at, owners_at, reads_at, snapshot_of,
 };
+pub(crate) use pins::PinFailure;
 pub(crate) use reader::{Farewell, Reader};
-pub(crate) use snapshots::{PendingReader, Snapshots};
+pub(crate) use snapshots::{PendingReader, Snapshots, Wanted};
 
 use crate::calls::{GROUP_BYTES, charge_call};
 use crate::replies::unexpected_answer;
@@ -27,8 +29,8 @@ use fulcrum_routing::{GroupCall, GroupClient, RoutingTable};
 use fulcrum_server::auth::Caller;
 use fulcrum_two_phase::cut::{CutAttempt, CutError};
 use fulcrum_types::{
-    Answer, Cut, CutAnswer, CutId, CutOperation, CutPause, CutStep, GroupId, KeyspaceId, Operation, Participant,
-    RequestError, Right, SlotSet,
+    Answer, Cut, CutAnswer, CutId, CutOperation, CutPause, CutScope, CutStep, GroupId, KeyspaceId, Operation,
+    Participant, RequestError, Right, SlotSet,
 };
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::collections::BTreeSet;
@@ -114,11 +116,12 @@ impl Cutter {
         groups_in: impl Fn(&ClusterMap) -> Vec<Participant>,
         homes: Vec<Participant>,
         pause: CutPause,
+        scope: CutScope,
     ) -> Result<(Cut, Arc<ClusterMap>), CutFailure> {
         debug_assert!(pause.duration <= CUT_PAUSE_MAX, "a long pause would make transactions fail");
         debug_assert!(!pause.readers.is_empty(), "a cut without readers pins nothing");
         let id = pause.id;
-        let (mut attempt, mut requests) = CutAttempt::new(pause, groups_in(&map));
+        let (mut attempt, mut requests) = CutAttempt::for_scope(pause, scope, groups_in(&map));
         requests.extend(attempt.add(homes));
         let send = |(at, operation)| self.ask(at, operation, CUT_STEP_TIMEOUT);
         let mut in_flight: FuturesUnordered<_> = requests.into_iter().map(send).collect();

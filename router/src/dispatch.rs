@@ -217,6 +217,11 @@ impl Dispatch {
         self.admission.is_crowded()
     }
 
+    /// Reads the monotonic clock that continues during a suspend, unlike that of [`Instant`].
+    pub(crate) fn now(&self) -> Mono {
+        self.key_issuer.clock().now().mono
+    }
+
     /// Converts an instant to the time of the pure components.
     fn mono(&self, now: Instant) -> Mono {
         Mono(0) + (now - self.started)
@@ -262,8 +267,7 @@ impl Dispatch {
     }
 
     fn log_violation(&self, request: &RoutedRequest, violation: &Violation) {
-        let now = self.key_issuer.clock().now().mono;
-        let (may_log, suppressed) = self.log_limiter.lock().one_more(now);
+        let (may_log, suppressed) = self.log_limiter.lock().one_more(self.now());
         if suppressed > 0 {
             tracing::error!(suppressed, "suppressed earlier log lines about invalid receipts");
         }

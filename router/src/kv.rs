@@ -3,9 +3,8 @@
 //! - [`pipeline`] serves many operations on one stream. The client libraries send most requests this way.
 //! - [`batch`] splits batches by group and merges the responses.
 //! - [`scan`] merges the groups' keys in order, and [`delete_range`] deletes them.
-//! - [`snapshot_gets`] reads keys from a snapshot.
 //! - [`whole`] keeps batches and scans from showing a part of a transaction.
-//! - [`watch`] follows the groups' logs.
+//! - [`watch`] follows the groups' logs, also for mirrors. [`silent_groups`] ends the reads of a mirror early.
 //! - [`locks`] reads and writes locks, and wakes the clients that wait for one.
 //! - [`counting`] records each call in the metrics.
 //!
@@ -19,7 +18,7 @@ mod delete_range;
 mod locks;
 mod methods;
 mod pipeline;
-mod snapshot_gets;
+mod silent_groups;
 mod watch;
 mod whole;
 
@@ -27,11 +26,12 @@ use crate::cuts::{Cutter, Snapshots};
 use crate::dispatch::Dispatch;
 use fulcrum_routing::ClusterClock;
 use fulcrum_server::audit::Audit;
+use fulcrum_server::auth::Caller;
 use fulcrum_server::lifecycle::Lifecycle;
 use locks::Locks;
 use std::sync::Arc;
 use std::time::Duration;
-use watch::Watches;
+use watch::{Mirrors, Watches};
 use whole::Reads;
 
 /// The gRPC service `Kv`. Clones share their state.
@@ -46,6 +46,7 @@ pub(crate) struct KvService {
     snapshots: Arc<Snapshots>,
     /// The open watches.
     watches: Arc<Watches>,
+    mirrors: Arc<Mirrors>,
     /// The clients that wait for locks.
     locks: Arc<Locks>,
     /// The router's lifecycle. Range deletes end when the router stops.
@@ -63,9 +64,12 @@ impl KvService {
         lifecycle: Lifecycle,
         audit: Audit,
     ) -> Self {
+        let snapshots = Snapshots::new(cutter);
+        let watches = Watches::new(dispatch.clone(), snapshots.clone(), default_deadline);
         Self {
-            snapshots: Snapshots::new(cutter),
-            watches: Watches::new(dispatch.clone(), default_deadline),
+            mirrors: Mirrors::new(watches.clone()),
+            watches,
+            snapshots,
             locks: Locks::new(dispatch.clone(), default_deadline, lifecycle.clone()),
             dispatch,
             clock,
@@ -80,7 +84,7 @@ impl KvService {
         Self { dispatch: Arc::new(self.dispatch.uncounted()), ..self }
     }
 
-    fn reads(&self) -> Reads {
-        Reads { dispatch: self.dispatch.clone(), snapshots: self.snapshots.clone() }
+    fn reads(&self, caller: &Caller) -> Reads {
+        Reads { dispatch: self.dispatch.clone(), snapshots: self.snapshots.clone(), token_id: caller.short_id() }
     }
 }

@@ -7,6 +7,7 @@ pub(crate) use watch_lag::WatchLag;
 use crate::usage::Usage;
 use crate::violation::ViolationReason;
 use fulcrum_api::wire::shard::Reply;
+use fulcrum_api::wire::v1;
 use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_routing::{RequestKind, RoutedRequest, RoutingTable};
 use fulcrum_server::metric;
@@ -19,6 +20,7 @@ use watch_lag::WatchLags;
 
 /// Interval between two updates of the round-trip times and the lags.
 const REFRESH_EVERY: Duration = Duration::from_secs(1);
+const MIRROR_AGE_BUCKETS: &[f64] = &[0.05, 0.1, 0.25, 0.5, 0.75, 1.0, 1.5, 2.0, 5.0, 10.0, 60.0, 300.0];
 
 fulcrum_server::declare_metrics! {
     pub(crate) struct Metrics("fulcrum_router_") {
@@ -29,16 +31,22 @@ fulcrum_server::declare_metrics! {
         extra_reads_total: IntCounterVec[keyspace, mode] =
             "Reads at further levels that the router sent for reads that accept several: hedges and probes.",
         pub(crate) whole_reads_total: IntCounterVec[keyspace, way] =
-            "Batches and scans at `linearizable`, by the way to whole transactions: one_round, repeated, snapshot, or \
-             failed.",
+            "Batches and scans at `linearizable`, by the way to whole transactions: one_round, repeated, pinned (no \
+             pause), snapshot (with a pause), or failed.",
         range_deleted_keys_total: IntCounterVec[keyspace] = "Keys that range deletes have deleted.",
-        watches: IntGaugeVec[keyspace] = "Open watches.",
+        watches: IntGaugeVec[keyspace] = "Open watches, including those of mirrors.",
         watch_lag_seconds: GaugeVec[keyspace] =
             "Age of the oldest change that an open watch has yet to send. It grows while a client does not read.",
         watch_changes_total: IntCounterVec[keyspace] = "Changes sent to watches, including initial values.",
         watches_ended_total: IntCounterVec[keyspace, cause] =
             "Watches that ended, by cause: client (disconnected), complete (at their snapshot), stopped (router \
              shutdown), retired (with their connection), or the error's cause.",
+        mirrors: IntGaugeVec[keyspace] = "Mirrors that this router serves, until 4 s after their last call.",
+        mirror_reads_total: IntCounterVec[keyspace, result] =
+            "Reads that mirrors have reported, by result: hit (from memory), lowered (from memory, beyond \
+             `max_stale`), or miss (sent to a router).",
+        mirror_age_seconds: HistogramVec[keyspace](MIRROR_AGE_BUCKETS) =
+            "Proven age of a mirror just before each response to it. It is infinite if this router knows no proof.",
         pub(crate) lock_waiters: IntGauge = "Clients that wait for a lock.",
         pub(crate) lock_turns_total: IntCounter = "Wake-ups of clients whose lock was free. Each causes one put.",
         pub(crate) lock_turns_expired_total: IntCounter = "Woken clients that did not finish their put within 1 s.",
@@ -231,6 +239,26 @@ impl Metrics {
         let open = self.watches.with_label_values(&[keyspace]);
         open.inc();
         open
+    }
+
+    /// Like [`Self::watch_begins`], for a mirror.
+    pub(crate) fn mirror_begins(&self, keyspace: &str) -> IntGauge {
+        let open = self.mirrors.with_label_values(&[keyspace]);
+        open.inc();
+        open
+    }
+
+    /// Counts the reads that a mirror reports. The limit keeps a client from overflowing a counter.
+    pub(crate) fn mirror_reads(&self, keyspace: &str, request: &v1::MirrorRequest) {
+        for (result, reads) in [("hit", request.hits), ("lowered", request.lowered), ("miss", request.misses)] {
+            self.mirror_reads_total.with_label_values(&[keyspace, result]).inc_by(reads.min(u32::MAX.into()));
+        }
+    }
+
+    /// Records the proven age of a mirror.
+    pub(crate) fn mirror_age(&self, keyspace: &str, age: Option<Duration>) {
+        let seconds = age.map_or(f64::INFINITY, |age| age.as_secs_f64());
+        self.mirror_age_seconds.with_label_values(&[keyspace]).observe(seconds);
     }
 
     /// Returns the lag of a new watch, which counts until it is dropped.

@@ -53,6 +53,30 @@ const _: () = {
     assert!(WATCH_REPLICA_TIMEOUT.as_millis() + 2 * WATCH_ROUND_TIMEOUT.as_millis() < WATCH_GROUP_TIMEOUT.as_millis());
 };
 
+// ---- mirrors ----
+
+/// The least `max_stale`.
+pub(crate) const MIRROR_STALE_MIN: Duration = Duration::from_secs(1);
+/// How long a node waits for a change if a mirror needs the proof of that poll.
+pub(crate) const MIRROR_POLL_WAIT: Duration = Duration::from_millis(250);
+/// A call waits for changes for a third of `max_stale`, but no longer than this.
+pub(crate) const MIRROR_HOLD_MAX: Duration = Duration::from_millis(750);
+/// A call collects changes until it is this old, because each call costs a Python client 1 ms.
+pub(crate) const MIRROR_COLLECT_MIN: Duration = Duration::from_millis(50);
+/// The shortest interval in which a call looks for a new proof.
+pub(crate) const MIRROR_LOOK_MIN: Duration = Duration::from_millis(5);
+/// A group counts as silent if none of its replicas has been up to date for this time.
+pub(crate) const MIRROR_SILENT_AFTER: Duration = Duration::from_secs(1);
+/// How long a router keeps the watch of a mirror after a response.
+pub(crate) const MIRROR_KEEP: Duration = Duration::from_secs(3);
+
+const _: () = {
+    let wait = MIRROR_POLL_WAIT.as_millis();
+    assert!(wait < MIRROR_STALE_MIN.as_millis() / 2, "a proof must last until the next response");
+    assert!(2 * wait < MIRROR_SILENT_AFTER.as_millis(), "a waiting node must not seem to be silent");
+    assert!(MIRROR_HOLD_MAX.as_millis() < 1_000, "the packages take 1 s without a response for an outage");
+};
+
 // ---- consistent cuts ----
 
 /// Maximum time that a group stays paused. Transactions wait meanwhile.

@@ -324,7 +324,8 @@ impl KeyspaceUsage {
 fn feature_of(write: &WriteOp) -> Option<UsedFeature> {
     match write.mutation {
         Mutation::Renew { .. } => Some(UsedFeature::Locks),
-        Mutation::Increment { .. } => Some(UsedFeature::Increments),
+        Mutation::Increment { .. } | Mutation::IncrementUpTo { .. } => Some(UsedFeature::Increments),
+        Mutation::Append { .. } => Some(UsedFeature::Appends),
         _ => (write.condition != Condition::None).then_some(UsedFeature::Conditions),
     }
 }

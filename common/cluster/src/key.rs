@@ -4,8 +4,9 @@ use crate::limits::{
     MAX_BATCH_BYTES, MAX_BATCH_OPS, MAX_CONTEXT_BYTES, MAX_KEY_BYTES, MAX_RANGE_ROWS, MAX_TRANSACTION_BYTES,
     MAX_TRANSACTION_KEYS, MAX_TRANSACTION_RANGES, MAX_VALUE_BYTES,
 };
-use crate::{locks, restore_progress};
+use crate::{Partitioning, locks, restore_progress};
 use bytes::Bytes;
+use fulcrum_types::append::SUFFIX_BYTES;
 use fulcrum_types::{Condition, KeyRange, Mutation, RequestError, WriteOp};
 use thiserror::Error;
 
@@ -30,6 +31,15 @@ pub enum LimitError {
     /// A renewal lacks its version or its time to live.
     #[error("a renewal needs the condition `version` and a time to live of at least 1 ms; nothing was applied")]
     IncompleteRenewal,
+    /// The prefix of an append lacks a partition key.
+    #[error(
+        "the prefix of an append must contain a whole partition key, as in `posts/{{room}}/`; nothing was applied; mark \
+         one part of a tuple as the partition key, or include the delimiter if the keyspace has one"
+    )]
+    AppendWithoutPartition,
+    /// The key of an append would be too long.
+    #[error("the prefix of an append has {0} bytes, the limit is {limit}", limit = MAX_KEY_BYTES - SUFFIX_BYTES)]
+    PrefixTooLong(usize),
     /// The batch has no operations.
     #[error("the batch is empty; write at least one key")]
     EmptyBatch,
@@ -78,6 +88,18 @@ pub const fn validate_key(key: &[u8]) -> Result<(), LimitError> {
         1..=MAX_KEY_BYTES => Ok(()),
         len => Err(LimitError::KeyTooLong(len)),
     }
+}
+
+/// Checks the prefix of an append, and returns its partition key.
+pub fn validate_append(prefix: &[u8], partitioning: Partitioning) -> Result<&[u8], LimitError> {
+    if prefix.len() + SUFFIX_BYTES > MAX_KEY_BYTES {
+        return Err(LimitError::PrefixTooLong(prefix.len()));
+    }
+    if locks::is_reserved(prefix) {
+        return Err(LimitError::ReservedKey);
+    }
+    partitioning.partition_prefix(prefix).ok_or(LimitError::AppendWithoutPartition)?;
+    Ok(partitioning.partition_key(prefix))
 }
 
 /// Checks the size of a value. An empty value is valid.

@@ -7,7 +7,7 @@
 //! | `("order", alice)` or `b"a` | an error, because it begins like one of these forms |
 //! | anything else | the text itself |
 
-use crate::{IntoBytes, Partition, TupleKey};
+use crate::{IntoBytes, InvalidTuple, Partition, TupleKey};
 use bytes::Bytes;
 use fulcrum_types::InvalidInput;
 use memchr::memchr;
@@ -31,7 +31,7 @@ pub fn is_literal(text: &str) -> bool {
 
 /// Decodes the readable form of a tuple key.
 pub fn parse_tuple(text: &str) -> Result<Vec<u8>, &'static str> {
-    let tuple: TupleKey = text.parse().map_err(|_| r#"not a tuple such as ("order", {"alice"}, 7)"#)?;
+    let tuple: TupleKey = text.parse().map_err(|InvalidTuple(reason)| reason)?;
     Ok(tuple.into_bytes().into())
 }
 

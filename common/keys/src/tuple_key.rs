@@ -1,18 +1,23 @@
 //! Tuple keys, in the encoding that all packages share. `clients/README.md` defines it.
 //!
-//! Each part starts with a tag for its kind. Text and bytes follow with [`ESCAPES`], and end with [`END`]. An integer
-//! follows as 16 hexadecimal digits. Braces enclose the partition key.
+//! Each part starts with a tag for its kind. Text and bytes follow with [`ESCAPES`], and end with [`END`]. The other
+//! kinds follow as a fixed number of hexadecimal digits. Braces enclose the partition key.
 
 use crate::into_bytes::IntoBytes;
+use crate::typed_parts::{Float, Timestamp, Uuid};
 use bytes::Bytes;
 use std::fmt;
 
 /// Ends text or bytes. It is the lowest byte, so a string sorts before its extensions.
 const END: u8 = 0x00;
-// The tags of the kinds of parts.
+// The tags of the kinds of parts. They are control characters, so that no printable key is a tuple.
 const BYTES: u8 = 0x02;
 const TEXT: u8 = 0x03;
 const INTEGER: u8 = 0x04;
+const FLOAT: u8 = 0x05;
+const BOOL: u8 = 0x06;
+const UUID: u8 = 0x07;
+const TIME: u8 = 0x08;
 /// Flipping this bit makes negative numbers sort first.
 const SIGN: u64 = 1 << 63;
 /// The bytes that would end a part or mark a partition key, and their replacements.
@@ -41,8 +46,16 @@ pub enum Part {
     Bytes(Bytes),
     /// Text.
     Text(String),
-    /// A number.
+    /// An integer.
     Integer(i64),
+    /// A float. All floats sort after all integers.
+    Float(Float),
+    /// A boolean.
+    Bool(bool),
+    /// A UUID.
+    Uuid(Uuid),
+    /// A time.
+    Time(Timestamp),
     /// The partition key, which is one of the other kinds.
     Partition(Box<Part>),
 }
@@ -52,14 +65,17 @@ pub enum Part {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Partition<T>(pub T);
 
-/// Types that can be a part of a tuple key: text, bytes, integers that fit an `i64`, and one [`Partition`] of these.
-#[diagnostic::on_unimplemented(note = "use text, bytes or an integer; convert `u64` and `usize` with `i64::try_from`")]
+/// Types that can be a part of a tuple key: text, bytes, integers that fit an `i64`, `bool`, [`Float`], [`Uuid`],
+/// [`Timestamp`], and one [`Partition`] of these.
+#[diagnostic::on_unimplemented(
+    note = "use text, bytes, an integer, `bool`, `Float`, `Uuid` or `Timestamp`; convert `u64` and `usize` with `i64::try_from`"
+)]
 pub trait KeyPart {
     /// Number of partition keys in this part.
     #[doc(hidden)]
     const PARTITIONS: usize = 0;
 
-    /// Appends the encoded part. An own type calls this method of the text, bytes or integer that represents it.
+    /// Appends the encoded part. An own type calls this method of the part that represents it.
     fn append_to(&self, key: &mut Vec<u8>);
 }
 
@@ -94,19 +110,50 @@ impl<const N: usize> KeyPart for [u8; N] {
     }
 }
 
+/// Appends the tag, and two hexadecimal digits for each byte.
+fn append_digits(tag: u8, bytes: &[u8], key: &mut Vec<u8>) {
+    key.push(tag);
+    key.extend(hex::encode(bytes).as_bytes());
+}
+
 /// Implements [`KeyPart`] for integers. All of them are encoded as `i64`.
 macro_rules! integer_parts {
     ($($type:ty),*) => {
         $(impl KeyPart for $type {
             fn append_to(&self, key: &mut Vec<u8>) {
-                let ordered = i64::from(*self).cast_unsigned() ^ SIGN;
-                key.push(INTEGER);
-                key.extend(hex::encode(ordered.to_be_bytes()).as_bytes());
+                append_digits(INTEGER, &(i64::from(*self).cast_unsigned() ^ SIGN).to_be_bytes(), key);
             }
         })*
     };
 }
 integer_parts!(i8, i16, i32, i64, u8, u16, u32);
+
+impl KeyPart for Float {
+    fn append_to(&self, key: &mut Vec<u8>) {
+        // The bits of a negative float grow with its magnitude, so all of them are flipped.
+        let bits = self.get().to_bits();
+        let ordered = if bits & SIGN == 0 { bits ^ SIGN } else { !bits };
+        append_digits(FLOAT, &ordered.to_be_bytes(), key);
+    }
+}
+
+impl KeyPart for bool {
+    fn append_to(&self, key: &mut Vec<u8>) {
+        append_digits(BOOL, &[u8::from(*self)], key);
+    }
+}
+
+impl KeyPart for Uuid {
+    fn append_to(&self, key: &mut Vec<u8>) {
+        append_digits(UUID, &self.0, key);
+    }
+}
+
+impl KeyPart for Timestamp {
+    fn append_to(&self, key: &mut Vec<u8>) {
+        append_digits(TIME, &(self.0.cast_unsigned() ^ SIGN).to_be_bytes(), key);
+    }
+}
 
 impl<T: KeyPart + ?Sized> KeyPart for &T {
     const PARTITIONS: usize = T::PARTITIONS;
@@ -200,6 +247,10 @@ impl fmt::Display for Part {
             Part::Bytes(bytes) => write!(f, "0x{}", hex::encode(bytes)),
             Part::Text(text) => write!(f, "{}", serde_json::Value::from(text.as_str())),
             Part::Integer(number) => write!(f, "{number}"),
+            Part::Float(number) => write!(f, r#""{:?}"::float"#, number.get()),
+            Part::Bool(value) => write!(f, r#""{value}"::bool"#),
+            Part::Uuid(id) => write!(f, r#""{id}"::uuid"#),
+            Part::Time(time) => write!(f, r#""{time}"::time"#),
             Part::Partition(inner) => write!(f, "{{{inner}}}"),
         }
     }
@@ -216,6 +267,10 @@ impl Part {
             Part::Bytes(bytes) => bytes.append_to(key),
             Part::Text(text) => text.append_to(key),
             Part::Integer(number) => number.append_to(key),
+            Part::Float(number) => number.append_to(key),
+            Part::Bool(value) => value.append_to(key),
+            Part::Uuid(id) => id.append_to(key),
+            Part::Time(time) => time.append_to(key),
             Part::Partition(inner) => {
                 key.push(b'{');
                 inner.encode(key);
@@ -225,22 +280,38 @@ impl Part {
     }
 }
 
-/// Removes bytes, text or an integer from the start of `key`.
+/// Removes a part without braces from the start of `key`.
 fn take_plain_part(key: &mut &[u8]) -> Option<Part> {
     match *key.split_off_first()? {
         BYTES => Some(Part::Bytes(take_escaped(key)?.into())),
         TEXT => String::from_utf8(take_escaped(key)?).ok().map(Part::Text),
-        INTEGER => {
-            // Only lower-case digits are valid, so that each number has one encoding.
-            let digits = key.split_off(..16)?;
-            let mut ordered = [0; 8];
-            if digits.iter().any(u8::is_ascii_uppercase) || hex::decode_to_slice(digits, &mut ordered).is_err() {
+        INTEGER => take_integer(key).map(Part::Integer),
+        FLOAT => {
+            let ordered = u64::from_be_bytes(take_digits(key)?);
+            let bits = if ordered & SIGN == 0 { !ordered } else { ordered ^ SIGN };
+            // -0 would encode as another key.
+            if bits == SIGN {
                 return None;
             }
-            Some(Part::Integer((u64::from_be_bytes(ordered) ^ SIGN).cast_signed()))
+            Float::new(f64::from_bits(bits)).ok().map(Part::Float)
         }
+        BOOL => take_digits(key).filter(|[byte]| *byte <= 1).map(|[byte]| Part::Bool(byte == 1)),
+        UUID => take_digits(key).map(Uuid).map(Part::Uuid),
+        TIME => Timestamp::from_nanos(i128::from(take_integer(key)?) * 1000).ok().map(Part::Time),
         _ => None,
     }
+}
+
+fn take_integer(key: &mut &[u8]) -> Option<i64> {
+    Some((u64::from_be_bytes(take_digits(key)?) ^ SIGN).cast_signed())
+}
+
+/// Removes the hexadecimal digits of `N` bytes. Only lower case is valid, so that each value has one encoding.
+fn take_digits<const N: usize>(key: &mut &[u8]) -> Option<[u8; N]> {
+    let digits = key.split_off(..2 * N)?;
+    let mut bytes = [0; N];
+    hex::decode_to_slice(digits, &mut bytes).ok()?;
+    (!digits.iter().any(u8::is_ascii_uppercase)).then_some(bytes)
 }
 
 /// Removes escaped bytes and their [`END`] from the start of `key`. Returns the bytes without the escapes.
@@ -269,6 +340,10 @@ mod tests {
             ("bytes", Some(digits)) => Part::Bytes(hex::decode(digits).unwrap().into()),
             ("text", Some(text)) => Part::Text(text.into()),
             ("int", Some(digits)) => Part::Integer(digits.parse().unwrap()),
+            ("float", Some(text)) => Part::Float(text.parse().unwrap()),
+            ("bool", None) => Part::Bool(value.as_bool().unwrap()),
+            ("uuid", Some(text)) => Part::Uuid(text.parse().unwrap()),
+            ("time", Some(text)) => Part::Time(text.parse().unwrap()),
             _ => Part::Partition(Box::new(part(value))),
         }
     }

@@ -6,8 +6,8 @@
 
 use crate::codec::{self, FORMAT, Malformed};
 use crate::{
-    Close, ClusterVersion, CutStep, IdempotencyKey, KeyWrite, Part, Participant, PrepareRequest, Resolution, SplitStep,
-    Transact, TransactionId, WriteOp, WriteRequest,
+    Close, ClusterVersion, CutStep, IdempotencyKey, KeyWrite, Mutation, Part, Participant, PrepareRequest, Resolution,
+    SplitStep, Transact, TransactionId, WriteOp, WriteRequest, append,
 };
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -94,6 +94,39 @@ impl Command {
     /// The command is damaged, or a newer release encoded it.
     pub fn decode(bytes: &Bytes) -> Result<Self, Malformed> {
         codec::sharing(bytes, codec::decode_versioned)
+    }
+
+    /// Returns the key and the mutation of each write in the command, also of those that only become intents.
+    pub fn writes(&self) -> impl Iterator<Item = (&Bytes, &Mutation)> + Clone {
+        let (requests, writes): (&[WriteRequest], &[KeyWrite]) = match self {
+            Command::Write(requests) => (requests, &[]),
+            Command::Transact { request, .. } => (&[], &request.part.writes),
+            Command::Prepare { request, .. } => (&[], &request.part.writes),
+            _ => (&[], &[]),
+        };
+        let plain = requests.iter().flat_map(|request| &request.ops).map(|op| (&op.key, &op.mutation));
+        plain.chain(writes.iter().map(|write| (&write.key, &write.mutation)))
+    }
+
+    /// Turns the appends into puts, whose numbers count from `first`. Returns their indexes among the writes.
+    pub fn number_appends(&mut self, first: u64) -> Vec<u32> {
+        let (requests, writes): (&mut [WriteRequest], &mut [KeyWrite]) = match self {
+            Command::Write(requests) => (requests, &mut []),
+            Command::Transact { request, .. } => (&mut [], &mut request.part.writes),
+            Command::Prepare { request, .. } => (&mut [], &mut request.part.writes),
+            _ => (&mut [], &mut []),
+        };
+        let plain = requests.iter_mut().flat_map(|request| &mut request.ops).map(|op| (&mut op.key, &mut op.mutation));
+        let writes = plain.chain(writes.iter_mut().map(|write| (&mut write.key, &mut write.mutation)));
+
+        let mut indexes = Vec::new();
+        for (index, (key, mutation)) in (0..).zip(writes) {
+            let Mutation::Append { value, ttl } = mutation else { continue };
+            *key = append::key_of(key, first + indexes.len() as u64);
+            *mutation = Mutation::Put { value: std::mem::take(value), ttl: *ttl };
+            indexes.push(index);
+        }
+        indexes
     }
 
     /// Returns the writes that take effect when this command is applied. A prepare returns its writes only if it
@@ -184,7 +217,7 @@ fn next<T: DeserializeOwned>(rest: &mut &[u8]) -> Result<T, Malformed> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{LogPosition, MapVersion, Mutation, SlotSet, WriteFingerprint};
+    use crate::{LogPosition, MapVersion, SlotSet, WriteFingerprint};
 
     #[test]
     fn decoded_writes_replace_the_earlier_ones_and_reject_wrong_lengths() {

@@ -7,10 +7,14 @@
 //!
 //! Each replica **pins** its state at the pause, and serves the **readers** of the cut from it.
 //! `docs/design/backups.md` gives the reasons.
+//!
+//! Most snapshots need no pause. They only pin each group, and [`WholeRead`](crate::WholeRead) checks that no
+//! transaction lies between the pins.
 
+use crate::range::after_prefix;
 use crate::{
-    Fingerprint, GroupId, KeyspaceId, LogPosition, MapVersion, Participant, PlanOutline, Query, ReplicatedTime,
-    RequestError, SlotSet, TransactionId, Version, codec,
+    Fingerprint, GroupId, KeyRange, KeyspaceId, LastTransaction, LogPosition, MapVersion, Participant, PlanOutline,
+    Query, ReplicatedTime, RequestError, SlotSet, TransactionId, Version, codec,
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -216,6 +220,41 @@ impl CutPause {
     }
 }
 
+/// The keys for which a snapshot must have whole transactions.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum CutScope {
+    /// Those of a range. Its readers must read no others.
+    Range(KeyRange),
+    /// All keys, except those of transactions that have long been in doubt. A get of such a key fails.
+    Settled,
+}
+
+impl CutScope {
+    /// All keys.
+    pub const ALL: Self = Self::Range(KeyRange { start: Bytes::new(), end: Bytes::new() });
+    /// Maximum length of a bound. The scope is part of a log entry, and readers must not fill the log.
+    const BOUND_BYTES: usize = 128;
+
+    /// Returns a scope that contains a range.
+    #[must_use]
+    pub fn around(range: &KeyRange) -> Self {
+        let start = Bytes::copy_from_slice(&range.start[..range.start.len().min(Self::BOUND_BYTES)]);
+        let end = range.end.get(..Self::BOUND_BYTES).map_or_else(|| Bytes::copy_from_slice(&range.end), after_prefix);
+        Self::Range(KeyRange { start, end })
+    }
+}
+
+/// The request to pin a group for one reader, without a pause.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CutPin {
+    /// Id of the reader.
+    pub reader: CutId,
+    /// What the replicas keep for it.
+    pub retention: CutRetention,
+    /// The keys about which the response reports.
+    pub scope: CutScope,
+}
+
 /// A step of a cut that goes through the log. Every step is safe to repeat.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CutStep {
@@ -251,6 +290,11 @@ pub enum CutStep {
         /// Ids of the readers.
         readers: Vec<CutId>,
     },
+    /// Pins the state without a pause. The response is [`CutAnswer::Pinned`], or [`CutAnswer::Resting`] if the reader
+    /// must share a cut instead. Before cluster version 3, and on a full disk, only the primary pins, without an entry.
+    Pin(Box<CutPin>),
+    /// A [`Self::Pause`] whose response names only the transactions in a scope. It needs cluster version 3.
+    PauseFor(Box<(CutPause, CutScope)>),
 }
 
 /// A read of a pin. Its response is that of an ordinary read.
@@ -282,7 +326,8 @@ impl CutOperation {
     #[must_use]
     pub const fn name(&self) -> &'static str {
         match self {
-            CutOperation::Step(CutStep::Pause(_)) => "cut_pause",
+            CutOperation::Step(CutStep::Pin(_)) => "cut_pin",
+            CutOperation::Step(CutStep::Pause(_) | CutStep::PauseFor(_)) => "cut_pause",
             CutOperation::Step(CutStep::Resume { .. }) => "cut_resume",
             CutOperation::Step(CutStep::Keep { .. }) => "cut_keep",
             CutOperation::Step(CutStep::End { .. } | CutStep::Release { .. } | CutStep::Leave { .. }) => "cut_end",
@@ -310,6 +355,27 @@ pub enum CutAnswer {
     Done,
     /// The next limited pause should wait this long. In response to `Pause`, the group has not paused.
     Resting(Duration),
+    /// The group has pinned its state.
+    Pinned(PinnedGroup),
+}
+
+/// The state of a group at a pin without a pause.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PinnedGroup {
+    /// The last entry in the pin.
+    pub position: LogPosition,
+    /// See [`PausedGroup::slots`].
+    pub slots: Option<u32>,
+    /// The last transaction in the scope. Every intent there counts as [`LastTransaction::Unresolved`].
+    pub last_transaction: LastTransaction,
+}
+
+impl PinnedGroup {
+    /// Whether the group serves fewer slots than the reader's map gives it. Its child then has no pin.
+    #[must_use]
+    pub fn has_split(&self, mapped_slots: usize) -> bool {
+        self.slots.is_some_and(|slots| (slots as usize) < mapped_slots)
+    }
 }
 
 /// The state of a group at its pause.
@@ -354,6 +420,15 @@ pub enum CutVerdict {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_scope_contains_its_range_and_has_short_bounds() {
+        let key = |last: u8| [&[b'k'; 200][..], &[last]].concat();
+        let CutScope::Range(wide) = CutScope::around(&KeyRange::new(key(1), key(9))) else { panic!("a range") };
+        assert_eq!(wide, KeyRange::prefix(&[b'k'; 128]));
+        assert_eq!(CutScope::around(&KeyRange::new("a", "b")), CutScope::Range(KeyRange::new("a", "b")));
+        assert_eq!(CutScope::around(&KeyRange::new("", vec![0xff; 200])), CutScope::ALL);
+    }
 
     #[test]
     fn the_token_of_many_groups_is_small_and_a_truncated_one_is_rejected() {

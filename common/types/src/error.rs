@@ -252,6 +252,11 @@ pub enum RequestError {
         /// The whole message.
         reason: String,
     },
+    /// The read needs a group that its own options list as silent. A mirror then answers from its copy.
+    GroupSilent {
+        /// The group.
+        group: GroupId,
+    },
 }
 
 impl RequestError {
@@ -303,6 +308,7 @@ impl RequestError {
             | RequestError::Compacted { .. }
             | RequestError::SnapshotLost { .. }
             | RequestError::NotWhole { .. }
+            | RequestError::GroupSilent { .. }
             | RequestError::TooManySnapshots { .. }
             | RequestError::IllegalLevel { .. }
             | RequestError::NotInMode { .. }
@@ -362,6 +368,7 @@ impl RequestError {
             RequestError::TransactionsPaused => "TRANSACTIONS_PAUSED",
             RequestError::SnapshotLost { .. } => "SNAPSHOT_LOST",
             RequestError::NotWhole { .. } => "NOT_WHOLE",
+            RequestError::GroupSilent { .. } => "GROUP_SILENT",
             RequestError::TooManySnapshots { .. } => "TOO_MANY_SNAPSHOTS",
             RequestError::TransactionIdReused { .. } => "TRANSACTION_ID_REUSED",
             RequestError::IdempotencyKeyReused => "IDEMPOTENCY_KEY_REUSED",
@@ -488,6 +495,7 @@ impl fmt::Display for Cause<'_> {
             RequestError::TransactionsPaused => {
                 f.write_str("the group's transactions are paused for a backup or snapshot")
             }
+            RequestError::GroupSilent { group } => write!(f, "the read needs group {group}, which has been silent"),
             RequestError::SnapshotLost { group } => {
                 write!(f, "no reachable replica of group {group} still has the snapshot")
             }
@@ -562,6 +570,7 @@ impl fmt::Display for RequestError {
             RequestError::HistoryLost { .. } => {
                 "the request was not applied; start a new session or watch (see `fulcrum failover report`)"
             }
+            RequestError::GroupSilent { .. } => "to wait for the group, repeat the read without `silent_groups`",
             RequestError::Compacted { .. } => "start a new watch that begins with the current state",
             RequestError::IllegalLevel { .. } => {
                 "use level bounded, session or eventual, or use a sync, raft or paxos keyspace"

@@ -32,6 +32,7 @@
 pub mod ids;
 pub mod time;
 
+pub mod append;
 mod attempt;
 pub mod budget;
 pub mod causal;
@@ -77,8 +78,8 @@ pub use certificate::LossReports;
 pub use command::Command;
 pub use configuration::{GroupConfiguration, Member, ModeChange};
 pub use cut::{
-    Cut, CutAnswer, CutId, CutOperation, CutPause, CutPoint, CutRead, CutRetention, CutStep, CutTransaction,
-    CutVerdict, GroupCut, PAUSE_FOREVER, PausedGroup, SnapshotToken,
+    Cut, CutAnswer, CutId, CutOperation, CutPause, CutPin, CutPoint, CutRead, CutRetention, CutScope, CutStep,
+    CutTransaction, CutVerdict, GroupCut, PAUSE_FOREVER, PausedGroup, PinnedGroup, SnapshotToken,
 };
 pub use data_size::{DataSize, SlotSizes};
 pub use entry::{Entry, LogPosition, Payload};
@@ -116,6 +117,6 @@ pub use transaction_request::{
 };
 pub use watch::{Change, ChangeKind, Cursor, KeyFilter, Selection, SelectionHash, SelectionIndex, WatchPosition};
 pub use watch_state::WatchState;
-pub use whole_read::{AppliedPositions, LastTransaction, ReadMoment, WholeRead};
-pub use write::{Condition, Mutation, Version, VersionedValue, WriteOp, WriteOutcome};
+pub use whole_read::{AppliedPositions, LastTransaction, ReadMoment, WholeRead, Wholeness};
+pub use write::{Condition, Increment, Mutation, Version, VersionedValue, WriteOp, WriteOutcome};
 pub use write_fingerprint::WriteFingerprint;

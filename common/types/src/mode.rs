@@ -71,6 +71,8 @@ pub enum Feature {
     /// Puts that keep the key's expiry. Without an order of writes, the accepting replica can lack the current value.
     #[strum(to_string = "puts that keep the expiry")]
     KeptExpiries,
+    /// Appends. Their numbers follow the order of a log.
+    Appends,
 }
 
 /// When replicas flush acknowledged writes to disk.

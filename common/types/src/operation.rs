@@ -211,7 +211,12 @@ pub enum Answer {
         /// Set if the entry at `reached` gave slots to a child. A response always ends at such an entry.
         split: Option<Box<Split>>,
         /// With `ChangesQuery::through`: the transactions whose intents became values, with the version of these.
-        resolved: Vec<(Version, TransactionId)>,
+        resolved: Box<[(Version, TransactionId)]>,
+        /// The intents on selected keys, each as the hash of a selection and the version of the intent. They can belong
+        /// to acknowledged commits. `None` if the replica cannot name all writes that its log still lacks. The field
+        /// travels in the envelope of the response, which a router of cluster version 2 can read too.
+        #[serde(skip)]
+        intents: Option<Box<[(u32, Version)]>>,
     },
     /// For [`Operation::Write`]: one result per request, either the outcomes of its writes or its error. If the
     /// operation has only one request, an error fails the whole operation and does not appear here.

@@ -95,7 +95,7 @@ pub fn after_prefix(prefix: &[u8]) -> Bytes {
 }
 
 /// The keys from `start` (inclusive) to `end` (exclusive). The default contains all keys.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct KeyRange {
     /// First key.
     pub start: Bytes,

@@ -57,6 +57,9 @@ pub enum StalenessBasis {
     ReadLease,
     /// No proof. The staleness is unknown.
     None,
+    /// The client's own copy has answered, and a router has proved its age. The receipt names no group, replica or
+    /// position.
+    Mirror,
 }
 
 impl StalenessBasis {

@@ -18,6 +18,10 @@ pub const NEWEST: ClusterVersion = ClusterVersion::THIRD;
 const FEATURES: &[(ClusterVersion, &str)] = &[
     (ClusterVersion::SECOND, "batches and scans with whole transactions"),
     (ClusterVersion::SECOND, "smaller commits of transactions on more than 8 groups"),
+    (ClusterVersion::THIRD, "snapshots and long reads without a pause of transactions"),
+    (ClusterVersion::THIRD, "range deletes that spare later writes"),
+    (ClusterVersion::THIRD, "mirrors"),
+    (ClusterVersion::THIRD, "appends, and upper bounds of increments"),
 ];
 
 /// A set of formats, and a behaviour of the state machine.

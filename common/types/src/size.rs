@@ -115,9 +115,7 @@ impl Answer {
                 .iter()
                 .map(|page| list_bytes(&page.rows, row_bytes) + list_bytes(&page.object_rows, object_row_bytes))
                 .sum(),
-            Answer::Changes { changes, resolved, .. } => {
-                list_bytes(changes, Change::bytes) + size_of_val(resolved.as_slice())
-            }
+            Answer::Changes { changes, resolved, .. } => list_bytes(changes, Change::bytes) + size_of_val(&**resolved),
             Answer::Transaction(TransactionAnswer::Observations(found)) => {
                 list_bytes(&found.observed, |observed| value_bytes(observed.value.as_ref()))
                     + list_bytes(&found.ranges, |range| {

@@ -19,6 +19,7 @@
 //! | [`CommitOutcome`](crate::CommitOutcome) | what a commit returns | names keys. An abort is an error instead |
 //! | `Ending` of the coordinator | how one commit request ended, for metrics | can be unknown, refused or cancelled |
 
+pub mod committed_parts;
 mod decision;
 mod internal_attempt;
 mod local_read;
@@ -276,7 +277,7 @@ pub enum AbortCause {
     ConditionFailed {
         /// The group that evaluated the condition.
         group: GroupId,
-        /// Position of the condition in that group's part, starting from 0. The lower bounds of the part's increments
+        /// Position of the condition in that group's part, starting from 0. The part's increments with bounds
         /// count as further conditions, in the order of the writes.
         condition: u32,
         /// Version of the key at that time, if it had a value.
@@ -364,13 +365,16 @@ pub struct CommittedPart {
     pub participant: Participant,
     /// Version of the transaction's writes in that group.
     pub version: Version,
+    /// The number of the transaction's first append, if this group has them. Only [`committed_parts`] encodes it.
+    #[serde(skip)]
+    pub first_appended: Option<u64>,
 }
 
 impl CommittedPart {
     /// Creates an entry for `participant`, where the transaction's writes have `version`.
     #[must_use]
     pub const fn new(participant: Participant, version: Version) -> Self {
-        Self { participant, version }
+        Self { participant, version, first_appended: None }
     }
 }
 
@@ -560,6 +564,9 @@ pub enum TransactionOperation {
 }
 
 impl TransactionOperation {
+    /// The begin time of a [`Self::Read`] that no transaction follows, and that only asks for the group's last version.
+    pub const NEVER_BEGUN_MS: u64 = u64::MAX;
+
     /// Whether the operation changes no replicated state.
     #[must_use]
     pub const fn is_read(&self) -> bool {

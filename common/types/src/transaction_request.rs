@@ -111,6 +111,16 @@ pub struct Committed {
     pub receipts: Vec<Receipt>,
 }
 
+impl CommitRequest {
+    /// Returns the keys that the appends have got in the commit with these parts.
+    #[must_use]
+    pub fn appended_keys(&self, parts: &[CommittedPart]) -> Vec<Bytes> {
+        let Some(first) = parts.iter().find_map(|part| part.first_appended) else { return Vec::new() };
+        let appends = self.writes.iter().map(|write| &write.what).filter(|write| write.mutation.is_append());
+        appends.zip(first..).map(|(write, number)| crate::append::key_of(&write.key, number)).collect()
+    }
+}
+
 /// Outcome of a transaction that was not aborted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CommitOutcome {
@@ -121,6 +131,8 @@ pub enum CommitOutcome {
         versions: Vec<Version>,
         /// Number of replication rounds that the response waited for.
         rounds: u32,
+        /// The key of each append, in the order of the request.
+        appended_keys: Vec<Bytes>,
     },
     /// A condition did not hold, and nothing was written.
     ConditionFailed {

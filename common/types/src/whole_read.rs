@@ -5,7 +5,9 @@
 //! transaction that had committed has a vote in each of its groups, so no replica can miss it.
 //! `docs/design/whole-reads.md` has the reasons.
 
-use crate::{GroupId, Index, Level, LogPosition, Receipt, RequestError, SlotSet, StalenessBasis, codec};
+use crate::{
+    GroupId, Index, KeyRange, Level, LogPosition, PinnedGroup, Receipt, RequestError, SlotSet, StalenessBasis, codec,
+};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -13,7 +15,8 @@ use std::collections::BTreeMap;
 /// What a replica knows about the transactions that have written the keys or the range of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LastTransaction {
-    /// The group has never recorded a transaction, and has applied none after this entry.
+    /// The group has never recorded a transaction, and has applied none after this entry. Only the reads that a router
+    /// of 0.2.0 has begun tell this from the next variant.
     NoneInGroupAfter(Index),
     /// No entry after this one has made the write of a transaction visible in these keys.
     NoneInKeysAfter(Index),
@@ -46,19 +49,34 @@ pub fn applied_position(receipt: &Receipt) -> LogPosition {
     LogPosition::new(receipt.epoch, index.unwrap_or(Index::ZERO))
 }
 
-/// Decides from the receipts of a read whether its result is whole.
+/// What the responses to one round of reads or pins prove.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Wholeness {
+    /// They show one moment, and each group at one position.
+    Whole,
+    /// A write may lie between them. Another round can succeed, because it knows newer positions.
+    Raced,
+    /// Most of the groups have intents, so another round would probably fail too.
+    Busy,
+    /// One of them has a weaker level, which the client accepts.
+    Lowered,
+}
+
+/// Decides from the responses of the groups whether a result is whole.
 #[derive(Clone, Debug, Default)]
 pub struct WholeRead {
     /// Nothing that the reader has learned since its begin may enter this.
     applied: AppliedPositions,
-    /// Whether the client already has a whole part of the result.
+    /// Whether this continues a [`ReadMoment::Begin`].
     is_continued: bool,
-    responses: usize,
+    /// The position of each group's latest response.
+    responded: BTreeMap<GroupId, LogPosition>,
+    /// Whether a group has responded at two positions.
+    has_moved: bool,
     /// Whether a response may have a transaction that committed after the begin.
     has_later_transaction: bool,
-    /// Whether a response does not even show the transactions of one log entry.
-    has_intent: bool,
-    has_transactions: bool,
+    /// The number of responses that do not even show the transactions of one log entry.
+    with_intents: usize,
     is_lowered: bool,
 }
 
@@ -69,77 +87,69 @@ impl WholeRead {
         Self { applied, ..Self::default() }
     }
 
-    /// Notes that the client gets a whole part, to which all groups have responded, and that further parts follow.
-    pub fn continue_after_part(&mut self) {
-        self.is_continued = true;
+    /// Continues a read at its [`ReadMoment::Begin`]. It has no snapshot, so only its transactions are checked.
+    #[must_use]
+    pub fn continue_at_begin(applied: AppliedPositions) -> Self {
+        Self { applied, is_continued: true, ..Self::default() }
     }
 
     /// Adds the receipt of one group's response.
     pub fn add(&mut self, receipt: &Receipt) {
-        self.responses += 1;
         self.is_lowered |= receipt.achieved != Level::Linearizable;
-
         // A group in cluster version 1 reports nothing.
         let last = receipt.last_transaction.unwrap_or(LastTransaction::Unresolved);
+        self.add_response(receipt.group, receipt.position(), last);
+    }
+
+    /// Adds the pin of one group.
+    pub fn add_pin(&mut self, group: GroupId, pin: &PinnedGroup) {
+        self.add_response(group, pin.position, pin.last_transaction);
+    }
+
+    fn add_response(&mut self, group: GroupId, position: LogPosition, last: LastTransaction) {
         let is_earlier = match last {
             // The first part has shown that the group recorded its transactions from before the begin on.
             LastTransaction::NoneInGroupAfter(_) if self.is_continued => true,
-            last => last.index().is_some_and(|index| self.had_applied(receipt, index)),
+            last => last.index().is_some_and(|index| self.had_applied(group, LogPosition { index, ..position })),
         };
         self.has_later_transaction |= !is_earlier;
-        self.has_intent |= last == LastTransaction::Unresolved;
-        self.has_transactions |= !matches!(last, LastTransaction::NoneInGroupAfter(_));
+        self.with_intents += usize::from(last == LastTransaction::Unresolved);
+        self.has_moved |= self.responded.insert(group, position).is_some_and(|earlier| earlier != position);
     }
 
     /// Whether the group had applied this entry before the begin.
-    fn had_applied(&self, receipt: &Receipt, index: Index) -> bool {
+    fn had_applied(&self, group: GroupId, entry: LogPosition) -> bool {
         // After a forced start, or a failover in `async`, a later epoch uses the same indexes for other entries.
-        let is_covered = |known: &LogPosition| known.epoch == receipt.epoch && index <= known.index;
-        index == Index::ZERO || self.applied.get(&receipt.group).is_some_and(is_covered)
+        let is_covered = |known: &LogPosition| known.epoch == entry.epoch && entry.index <= known.index;
+        entry.index == Index::ZERO || self.applied.get(&group).is_some_and(is_covered)
     }
 
-    /// Whether the responses so far have the transactions of the begin.
-    #[must_use]
-    pub fn is_whole_part(&self) -> bool {
-        !self.is_lowered && !self.has_later_transaction
-    }
-
-    /// Whether the responses are whole, if no further one follows. A single response has a moment of its own.
+    /// Whether the responses so far are whole. A single group without intents has a moment of its own.
     #[must_use]
     pub fn is_whole(&self) -> bool {
-        let is_one_state = self.responses == 1 && !self.is_continued && !self.has_intent && !self.is_lowered;
-        is_one_state || self.is_whole_part()
+        if self.is_continued {
+            return !self.is_lowered && !self.has_later_transaction;
+        }
+        let is_one_state = self.responded.len() == 1 && self.with_intents == 0;
+        !self.is_lowered && !self.has_moved && (is_one_state || !self.has_later_transaction)
     }
 
-    /// Whether a group has had a transaction. A further one would make a later part fail.
+    /// Returns what the responses so far prove.
     #[must_use]
-    pub fn has_transactions(&self) -> bool {
-        self.has_transactions
-    }
-
-    /// Whether a response has a weaker level, which the client accepts.
-    #[must_use]
-    pub fn is_lowered(&self) -> bool {
-        self.is_lowered
-    }
-
-    /// Whether the client already has a part.
-    #[must_use]
-    pub fn is_continued(&self) -> bool {
-        self.is_continued
-    }
-
-    /// Returns the moment at which another call continues this read.
-    #[must_use]
-    pub fn moment(&self) -> ReadMoment {
-        ReadMoment::Begin(self.applied.clone())
+    pub fn wholeness(&self) -> Wholeness {
+        match self {
+            _ if self.is_whole() => Wholeness::Whole,
+            Self { is_lowered: true, .. } => Wholeness::Lowered,
+            _ if 2 * self.with_intents > self.responded.len() => Wholeness::Busy,
+            _ => Wholeness::Raced,
+        }
     }
 }
 
 /// The moment of a whole read that takes several calls. Clients hold it, so it is not trustworthy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReadMoment {
-    /// The begin of the read, with the positions that were known then.
+    /// The begin of the read, with the positions that were known then. Only a router of 0.2.0 chooses it.
     Begin(AppliedPositions),
     /// A cut.
     Cut {
@@ -147,6 +157,15 @@ pub enum ReadMoment {
         slots: Box<SlotSet>,
         /// The encoded [`SnapshotToken`](crate::SnapshotToken).
         snapshot: Bytes,
+    },
+    /// A cut that is whole only within a range. It needs cluster version 3.
+    CutOfRange {
+        /// See [`Self::Cut`].
+        slots: Box<SlotSet>,
+        /// See [`Self::Cut`].
+        snapshot: Bytes,
+        /// The range.
+        range: KeyRange,
     },
 }
 

@@ -1,5 +1,6 @@
 //! The write of one key: its condition, its mutation, its outcome and the version that it creates.
 
+use crate::{ClusterVersion, RequestError};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -93,6 +94,62 @@ pub enum Mutation {
         #[serde(deserialize_with = "crate::codec::shared")]
         value: Bytes,
     },
+    /// Stores the value under the write's key and one more integer part, which the group chooses. It needs an ordered
+    /// keyspace and cluster version 3.
+    Append {
+        /// The value.
+        #[serde(deserialize_with = "crate::codec::shared")]
+        value: Bytes,
+        /// Time to live. `None` means that the value never expires.
+        ttl: Option<Duration>,
+    },
+    /// Like [`Mutation::Increment`], with an upper bound. It needs cluster version 3.
+    IncrementUpTo {
+        /// See [`Increment`].
+        by: i64,
+        /// See [`Increment`].
+        ttl: Option<Duration>,
+        /// See [`Increment`].
+        at_least: Option<i64>,
+        /// See [`Increment`].
+        at_most: i64,
+    },
+}
+
+/// An increment in either of its stored forms, [`Mutation::Increment`] and [`Mutation::IncrementUpTo`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Increment {
+    /// The amount to add. It can be negative.
+    pub by: i64,
+    /// Time to live, if the increment creates the key. An existing counter keeps its expiry.
+    pub ttl: Option<Duration>,
+    /// A condition: the counter must have at least this value after the increment.
+    pub at_least: Option<i64>,
+    /// A condition: the counter must have at most this value after the increment.
+    pub at_most: Option<i64>,
+}
+
+impl Increment {
+    /// Whether the increment has a condition.
+    #[must_use]
+    pub const fn is_bounded(self) -> bool {
+        self.at_least.is_some() || self.at_most.is_some()
+    }
+
+    /// Whether this result is within the bounds.
+    #[must_use]
+    pub fn allows(self, counter: i64) -> bool {
+        self.at_least.is_none_or(|bound| counter >= bound) && self.at_most.is_none_or(|bound| counter <= bound)
+    }
+}
+
+impl From<Increment> for Mutation {
+    fn from(Increment { by, ttl, at_least, at_most }: Increment) -> Self {
+        match at_most {
+            None => Self::Increment { by, ttl, at_least },
+            Some(at_most) => Self::IncrementUpTo { by, ttl, at_least, at_most },
+        }
+    }
 }
 
 impl Mutation {
@@ -103,7 +160,7 @@ impl Mutation {
         Mutation::Put { value, ttl: None }
     }
 
-    /// Adds to a counter, without a time to live and without a lower bound.
+    /// Adds to a counter, without a time to live and without bounds.
     #[must_use]
     pub const fn increment(by: i64) -> Self {
         Mutation::Increment { by, ttl: None, at_least: None }
@@ -115,13 +172,51 @@ impl Mutation {
         matches!(self, Mutation::PutKeepingExpiry { .. })
     }
 
-    /// The lower bound of an increment.
+    /// Whether this is a [`Mutation::Append`].
     #[must_use]
-    pub const fn at_least(&self) -> Option<i64> {
-        match self {
-            Mutation::Increment { at_least, .. } => *at_least,
+    pub const fn is_append(&self) -> bool {
+        matches!(self, Mutation::Append { .. })
+    }
+
+    /// The increment, if this is one.
+    #[must_use]
+    pub const fn as_increment(&self) -> Option<Increment> {
+        match *self {
+            Mutation::Increment { by, ttl, at_least } => Some(Increment { by, ttl, at_least, at_most: None }),
+            Mutation::IncrementUpTo { by, ttl, at_least, at_most } => {
+                Some(Increment { by, ttl, at_least, at_most: Some(at_most) })
+            }
             _ => None,
         }
+    }
+
+    /// Whether this adds to a counter.
+    #[must_use]
+    pub const fn is_increment(&self) -> bool {
+        self.as_increment().is_some()
+    }
+
+    /// Whether this is an increment with a bound.
+    #[must_use]
+    pub fn is_bounded(&self) -> bool {
+        self.as_increment().is_some_and(Increment::is_bounded)
+    }
+
+    /// Rejects a mutation that a cluster in this version cannot store.
+    ///
+    /// # Errors
+    /// Names the feature.
+    pub fn check_version(&self, version: ClusterVersion) -> Result<(), RequestError> {
+        let feature = match self {
+            _ if version >= ClusterVersion::THIRD => return Ok(()),
+            Mutation::Append { .. } => "an append",
+            Mutation::IncrementUpTo { .. } => "`at_most`",
+            _ => return Ok(()),
+        };
+        let reason = format!(
+            "{feature} needs cluster version 3; nothing was applied; complete the upgrade with `fulcrum upgrade finalize`"
+        );
+        Err(RequestError::Invalid { reason })
     }
 
     /// The result of adding `by` to the counter in `value`. A key without a value counts as 0.
@@ -137,14 +232,17 @@ impl Mutation {
         counter.checked_add(by).ok_or(WriteOutcome::NotIncremented { overflow: true })
     }
 
-    /// The new value. `None` unless the mutation is a put.
+    /// The new value. `None` unless the mutation is a put or an append.
     #[must_use]
     pub fn value(&self) -> Option<&Bytes> {
         match self {
-            Mutation::Put { value, .. } | Mutation::PutUntil { value, .. } | Mutation::PutKeepingExpiry { value } => {
-                Some(value)
+            Mutation::Put { value, .. }
+            | Mutation::PutUntil { value, .. }
+            | Mutation::PutKeepingExpiry { value }
+            | Mutation::Append { value, .. } => Some(value),
+            Mutation::Delete | Mutation::Increment { .. } | Mutation::IncrementUpTo { .. } | Mutation::Renew { .. } => {
+                None
             }
-            Mutation::Delete | Mutation::Increment { .. } | Mutation::Renew { .. } => None,
         }
     }
 
@@ -158,11 +256,13 @@ impl Mutation {
         };
 
         match self {
-            Mutation::Put { ttl, .. } => ttl.map_or(NEVER, after),
+            Mutation::Put { ttl, .. } | Mutation::Append { ttl, .. } => ttl.map_or(NEVER, after),
             Mutation::PutUntil { expires_at_ms, .. } => (*expires_at_ms).max(1),
             Mutation::PutKeepingExpiry { .. } => current_ms.unwrap_or(NEVER),
             Mutation::Delete => NEVER,
-            Mutation::Increment { ttl, .. } => current_ms.unwrap_or_else(|| ttl.map_or(NEVER, after)),
+            Mutation::Increment { ttl, .. } | Mutation::IncrementUpTo { ttl, .. } => {
+                current_ms.unwrap_or_else(|| ttl.map_or(NEVER, after))
+            }
             Mutation::Renew { ttl } => match current_ms {
                 None | Some(NEVER) => NEVER,
                 Some(current_ms) => current_ms.max(after(*ttl)),
@@ -234,7 +334,7 @@ impl WriteOp {
     /// Whether the write adds to a counter.
     #[must_use]
     pub fn is_increment(&self) -> bool {
-        matches!(self.mutation, Mutation::Increment { .. })
+        self.mutation.is_increment()
     }
 
     /// Whether the write only extends an expiry.
@@ -280,4 +380,62 @@ pub enum WriteOutcome {
     },
     /// The put changed nothing, because the key already has too many siblings.
     TooManySiblings,
+    /// The append took effect.
+    Appended {
+        /// Version of the new key.
+        version: Version,
+        /// The integer part that follows the prefix. See [`append::key_of`](crate::append::key_of).
+        number: u64,
+    },
+    /// How groups in cluster version 3 report [`Self::Incremented`] for a counter that expires. Clients never get it.
+    IncrementedUntil {
+        /// New version of the key.
+        version: Version,
+        /// The counter after the increment.
+        value: i64,
+        /// Its expiry, in milliseconds since the Unix epoch.
+        expires_at_ms: u64,
+    },
+    /// How these groups report [`Self::ConditionFailed`] for a bound of such a counter. Clients never get it.
+    RefusedUntil {
+        /// Current version of the key.
+        current: Version,
+        /// Its expiry, in milliseconds since the Unix epoch.
+        expires_at_ms: u64,
+    },
+}
+
+impl WriteOutcome {
+    /// Adds the expiry that the counter has after an increment. 0 means never.
+    #[must_use]
+    pub fn with_expiry(self, expires_at_ms: u64) -> Self {
+        match self {
+            _ if expires_at_ms == NEVER => self,
+            Self::Incremented { version, value } => Self::IncrementedUntil { version, value, expires_at_ms },
+            Self::ConditionFailed { current: Some(current) } => Self::RefusedUntil { current, expires_at_ms },
+            other => other,
+        }
+    }
+
+    /// The version that the write has given its key, if it took effect in a group with versions.
+    #[must_use]
+    pub const fn written_version(&self) -> Option<Version> {
+        match *self {
+            Self::Applied { version, .. }
+            | Self::Incremented { version, .. }
+            | Self::IncrementedUntil { version, .. }
+            | Self::Appended { version, .. } => Some(version),
+            Self::ConditionFailed { .. }
+            | Self::RefusedUntil { .. }
+            | Self::NotIncremented { .. }
+            | Self::Stored { .. }
+            | Self::TooManySiblings => None,
+        }
+    }
+
+    /// Whether the write took effect.
+    #[must_use]
+    pub const fn is_applied(&self) -> bool {
+        self.written_version().is_some() || matches!(self, Self::Stored { .. })
+    }
 }

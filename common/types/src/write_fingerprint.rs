@@ -43,6 +43,10 @@ impl WriteFingerprint {
             }
             Mutation::Renew { ttl } => self.number(4).ttl(Some(*ttl)),
             Mutation::PutKeepingExpiry { value } => self.number(5).bytes(value),
+            Mutation::Append { value, ttl } => self.number(6).bytes(value).ttl(*ttl),
+            &Mutation::IncrementUpTo { by, ttl, at_least, at_most } => {
+                self.number(7).number(at_most.cast_unsigned()).mutation(&Mutation::Increment { by, ttl, at_least })
+            }
         }
     }
 
@@ -90,6 +94,9 @@ mod tests {
                 Mutation::Increment { by: 1, ttl: Some(ttl), at_least: None },
                 Mutation::Increment { by: 1, ttl: None, at_least: Some(number.into()) },
                 Mutation::Renew { ttl },
+                Mutation::Append { value: text.into(), ttl: None },
+                Mutation::Append { value: "a".into(), ttl: Some(ttl) },
+                Mutation::IncrementUpTo { by: 1, ttl: None, at_least: None, at_most: number.into() },
                 Mutation::PutKeepingExpiry { value: text.into() },
             ]);
         }

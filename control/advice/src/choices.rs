@@ -6,6 +6,7 @@ use crate::latency::GroupModel;
 use crate::near_zones::Move;
 use crate::observations::{ByZone, Clients, Demand, Observations, Request, UsedFeature, median};
 use crate::paths::KeyspaceModel;
+use crate::report::MIRROR_SUITS;
 use crate::table::MODES;
 use fulcrum_cluster::keyspace::ZoneList;
 use fulcrum_cluster::{Keyspace, KeyspaceOptions, KeyspaceSpec, OptionsError};
@@ -263,7 +264,12 @@ fn obstacle(keyspace: &Keyspace, observed: &Observations) -> Option<String> {
     let mut zones: BTreeSet<_> = layouts.iter().flat_map(|layout| &layout.0).chain(observed.disks.keys()).collect();
     zones.extend(options.flat_map(|options| &options.primary_zone));
     if zones.len() < 2 {
-        return Some("All nodes are in one zone, so no distance separates the modes. Choose by guarantees.".to_owned());
+        let mut text =
+            "All nodes are in one zone, so no distance separates the modes. Choose by guarantees.".to_owned();
+        if keyspace.options.mode.is_ordered() {
+            text += &format!(" Only a mirror saves the round trip of a read. {MIRROR_SUITS}");
+        }
+        return Some(text);
     }
     if zones.iter().any(|zone| zone.is_empty()) || layouts.iter().any(|layout| layout.0.is_empty()) {
         return Some("A node of the keyspace has no zone. Start every shard-node with --zone.".to_owned());

@@ -31,5 +31,5 @@ pub use near_zones::Move;
 pub use observations::{
     Access, ByZone, Call, Clients, Demand, Disk, KeySample, Layout, Observations, Path, Request, UsedFeature, median,
 };
-pub use report::{Report, Statement};
+pub use report::{MIRROR_SUITS, Report, Statement};
 pub use survival::{Member, Survival, empty_nodes, survival};

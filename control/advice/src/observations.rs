@@ -282,6 +282,8 @@ pub enum UsedFeature {
     OutcomeLookups,
     /// Reads of snapshots.
     Snapshots,
+    /// Appends to feeds.
+    Appends,
 }
 
 impl UsedFeature {
@@ -290,9 +292,12 @@ impl UsedFeature {
     pub fn exists_in(self, mode: Mode) -> bool {
         match self {
             Self::Transactions | Self::LinearizableReads | Self::Locks => mode.is_strict(),
-            Self::Watches | Self::Conditions | Self::Increments | Self::OutcomeLookups | Self::Snapshots => {
-                mode.is_ordered()
-            }
+            Self::Watches
+            | Self::Conditions
+            | Self::Increments
+            | Self::OutcomeLookups
+            | Self::Snapshots
+            | Self::Appends => mode.is_ordered(),
         }
     }
 }

@@ -4,7 +4,7 @@ mod verdict;
 
 use crate::choices::{Advice, Choice};
 use crate::faults::{CutOff, Writes};
-use crate::observations::{Request, UsedFeature};
+use crate::observations::{Demand, Request, UsedFeature};
 use crate::table::{Cell, MODES, ModeTable, Row, Section, time};
 use fulcrum_cluster::keyspace::ZoneList;
 use serde::Serialize;
@@ -15,6 +15,12 @@ const NOTES: [&str; 3] = [
     "visibility delay: from the acknowledgement of a write until a replica serves it.",
     "failover: writes pause until another replica is the primary.",
 ];
+
+/// Follows each statement of what a mirror saves.
+pub const MIRROR_SUITS: &str =
+    "It suits small prefixes that are read much more often than written, and may be 1 s old.";
+/// From this many reads per write, the verdict names a mirror. Below, only the facts do.
+const MIRROR_READS_PER_WRITE: f64 = 10.0;
 
 /// An advice as people read it.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -54,6 +60,10 @@ impl Advice {
             report.facts = self.facts();
             report.tables = self.tables(present);
             report.verdict = self.verdict(present);
+            match self.for_mirror(present) {
+                Some((text, true)) if self.is_reliable => report.verdict.push(text.into()),
+                other => report.facts.extend(other.map(|(text, _)| text)),
+            }
         }
         report.verdict.extend(self.warnings.iter().cloned().map(Statement::from));
         report
@@ -72,6 +82,30 @@ impl Advice {
         };
         table.notes = vec![NOTES[0].to_owned(), average];
         Some(table)
+    }
+
+    /// Says what a mirror saves: all the time of a read outside a transaction. Also returns whether reads dominate.
+    fn for_mirror(&self, present: &Choice) -> Option<(String, bool)> {
+        let (mut reads, mut writes, mut read_ms) = (0.0, 0.0, 0.0);
+        for (zone, demands) in &self.traffic {
+            for (request, Demand { per_second, .. }) in demands {
+                match request {
+                    Request::Write | Request::BatchWrite | Request::Commit | Request::CrossGroupCommit => {
+                        writes += per_second;
+                    }
+                    Request::TransactionRead => {}
+                    _ => {
+                        let Some(ms) = present.latency_ms.get(zone)?.get(request) else { continue };
+                        reads += per_second;
+                        read_ms += ms * per_second;
+                    }
+                }
+            }
+        }
+        (present.mode.is_ordered() && reads > 0.0).then(|| {
+            let text = format!("A mirror would save {:.1} ms per read. {MIRROR_SUITS}", read_ms / reads);
+            (text, reads >= MIRROR_READS_PER_WRITE * writes)
+        })
     }
 
     fn facts(&self) -> Vec<String> {

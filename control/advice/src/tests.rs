@@ -304,6 +304,23 @@ fn the_verdict_names_the_guarantee_that_another_mode_gives_up() {
 }
 
 #[test]
+fn a_mirror_saves_the_time_of_a_read_and_is_offered_only_for_many_reads() {
+    // 1,000 reads per second take 80.3 ms, and 100 take 0.3 ms.
+    let read_mostly = verdict(&advice(Raft, "abc", |case| _ = case.send(Scan, Access::Linearizable, &["abc"]), None));
+    assert!(read_mostly.ends_with(&format!("A mirror would save 73.0 ms per read. {MIRROR_SUITS}")), "{read_mostly}");
+
+    let balanced = advice(Raft, "abc", |_| {}, None);
+    assert!(!verdict(&balanced).contains("mirror"));
+    assert!(balanced.report().facts.last().unwrap().starts_with("A mirror would save 0.3 ms per read."));
+    assert!(!advice(Leaderless, "abc", |_| {}, None).report().facts.concat().contains("mirror"));
+
+    for (mode, has_mirrors) in [(Sync, true), (Leaderless, false)] {
+        let one_zone = advice(mode, "aaa", |case| case.observed.disks.retain(|zone, _| zone == "a"), None);
+        assert_eq!(verdict(&one_zone).contains(MIRROR_SUITS), has_mirrors);
+    }
+}
+
+#[test]
 fn raft_and_paxos_share_a_column_that_keeps_the_measured_times() {
     let measure: Change = |case| case.far().demand.get_mut(&Write).unwrap().measured_ms = Some(115.0);
     let tables = advice(Paxos, "abc", measure, None).report().tables;

@@ -33,6 +33,11 @@ impl ClusterStore {
         self.processes_in("processes").await
     }
 
+    /// Returns the shard-nodes with a valid lease.
+    pub async fn node_processes(&self) -> Result<Vec<Process>, StoreError> {
+        self.processes_in("nodes").await
+    }
+
     async fn processes_in(&self, folder: &str) -> Result<Vec<Process>, StoreError> {
         let listing = self.metadata.list(&format!("{}{folder}/", self.prefix)).await?;
         listing.entries.iter().map(|found| decode(&found.key, &found.value)).collect()
@@ -64,7 +69,7 @@ impl ClusterStore {
     ) -> Result<(ClusterVersion, Arc<ClusterMap>), StoreError> {
         for _ in 0..MAP_ATTEMPTS {
             let before = self.load_map().await?;
-            let mut processes = [self.processes_in("nodes").await?, self.processes().await?].concat();
+            let mut processes = [self.node_processes().await?, self.processes().await?].concat();
             processes.push(Process { name: "the router of this request".to_owned(), release: release.clone() });
 
             let mut map = ClusterMap::clone(&before);

@@ -20,8 +20,8 @@
 //! **Out of scope.** The caller sets the deadlines, and each pause has its own time limit. The replicas keep the pins.
 
 use fulcrum_types::{
-    Cut, CutAnswer, CutOperation, CutPause, CutStep, CutTransaction, CutVerdict, KeyspaceId, Participant, PausedGroup,
-    PlanOutline, RequestError, TransactionId,
+    Cut, CutAnswer, CutOperation, CutPause, CutScope, CutStep, CutTransaction, CutVerdict, KeyspaceId, Participant,
+    PausedGroup, PlanOutline, RequestError, TransactionId,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -65,6 +65,8 @@ pub enum CutError {
 #[derive(Clone, Debug)]
 pub struct CutAttempt {
     pause: CutPause,
+    /// The keys whose intents the cut decides.
+    scope: CutScope,
     /// The keyspaces that the cut pins. Groups of other keyspaces only report their votes.
     keyspaces: BTreeSet<KeyspaceId>,
     /// `None` until a group has confirmed its pause.
@@ -98,10 +100,26 @@ impl CutAttempt {
     /// Starts an attempt to make a cut. Returns the attempt and the first operations to send.
     #[must_use]
     pub fn new(pause: CutPause, groups: impl IntoIterator<Item = Participant>) -> (Self, CutRequests) {
+        Self::for_scope(pause, CutScope::ALL, groups)
+    }
+
+    /// Like [`Self::new`], but the cut is whole only in a scope. It then needs no group that decides only other keys.
+    #[must_use]
+    pub fn for_scope(
+        pause: CutPause,
+        scope: CutScope,
+        groups: impl IntoIterator<Item = Participant>,
+    ) -> (Self, CutRequests) {
         let groups = Vec::from_iter(groups);
         let keyspaces = groups.iter().map(|at| at.keyspace).collect();
-        let mut attempt =
-            Self { pause, keyspaces, paused: BTreeMap::new(), verdicts: BTreeMap::new(), stage: CutStage::Pausing };
+        let mut attempt = Self {
+            pause,
+            scope,
+            keyspaces,
+            paused: BTreeMap::new(),
+            verdicts: BTreeMap::new(),
+            stage: CutStage::Pausing,
+        };
         let requests = attempt.add(groups);
         (attempt, requests)
     }
@@ -128,7 +146,12 @@ impl CutAttempt {
                 continue;
             }
             let readers = if self.keyspaces.contains(&at.keyspace) { self.pause.readers.clone() } else { Vec::new() };
-            requests.push((at, CutOperation::Step(CutStep::Pause(CutPause { readers, ..self.pause }))));
+            let pause = CutPause { readers, ..self.pause };
+            let step = match &self.scope {
+                scope if *scope == CutScope::ALL => CutStep::Pause(pause),
+                scope => CutStep::PauseFor(Box::new((pause, scope.clone()))),
+            };
+            requests.push((at, CutOperation::Step(step)));
             self.paused.insert(at, None);
             self.stage = CutStage::Pausing;
         }

@@ -19,8 +19,9 @@
 //!
 //! **Files.** `core` dispatches the inputs. `transaction` has the stages of a commit, and `resolve_queues` notifies the
 //! participants. `reads` handles read-only transactions, and `look_up` finds the outcome of earlier ones. All share the
-//! `context`, with its `timers` and its `outbox`. `cut` makes the consistent cuts. `internal_attempts` repeats commits
-//! of increments. `planning` has [`plan()`], which splits a client's request by group. `repeated_commits` has the rules
+//! `context`, with its `timers` and its `outbox`. `cut` makes the consistent cuts, and `moment` chooses the moment of a
+//! whole read. `internal_attempts` repeats commits of increments.
+//! `planning` has [`plan()`], which splits a client's request by group. `repeated_commits` has the rules
 //! for a commit that is rejected, and `forced_decision` those for the decision of an operator.
 //! `key_queues` lets the requests on busy keys take turns before they reach the core, and selects each schedule.
 //!
@@ -35,6 +36,7 @@ mod forced_decision;
 mod internal_attempts;
 mod key_queues;
 mod look_up;
+pub mod moment;
 mod outbox;
 mod planning;
 mod reads;

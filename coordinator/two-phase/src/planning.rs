@@ -10,7 +10,7 @@ pub use ranges::{plan_range, range_rows};
 
 use crate::{Plan, PlannedPart, Schedule};
 use bytes::Bytes;
-use fulcrum_cluster::key::{LimitError, validate_key, validate_value};
+use fulcrum_cluster::key::{LimitError, validate_append, validate_key, validate_value};
 use fulcrum_cluster::limits::{MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, MAX_TRANSACTION_OPS};
 use fulcrum_cluster::{ClusterMap, Keyspace, locks};
 use fulcrum_types::{
@@ -137,7 +137,9 @@ mod tag {
     pub(super) const DELETE: u8 = 4;
     pub(super) const PUT_UNTIL: u8 = 5;
     pub(super) const PUT_KEEPING_EXPIRY: u8 = 6;
+    pub(super) const APPEND: u8 = 7;
     pub(super) const INCREMENT: u8 = 16;
+    pub(super) const INCREMENT_UP_TO: u8 = 17;
 }
 
 /// Numbers that name the kind of a condition in the fingerprint.
@@ -159,6 +161,7 @@ struct PlanBuilder<'a> {
     written: BTreeSet<(KeyspaceId, Bytes)>,
     /// Determines the home group. Without a write, `first_condition` does.
     first_written: Option<(Participant, Slot)>,
+    first_written_key: Option<(KeyspaceId, Bytes)>,
     first_condition: Option<(Participant, Slot)>,
     /// The total size of the keys and values.
     bytes: usize,
@@ -173,6 +176,7 @@ impl<'a> PlanBuilder<'a> {
             parts: BTreeMap::new(),
             written: BTreeSet::new(),
             first_written: None,
+            first_written_key: None,
             first_condition: None,
             bytes: 0,
             hash: Xxh3::new(),
@@ -244,6 +248,7 @@ impl<'a> PlanBuilder<'a> {
         if locks::is_reserved(&write.key) {
             return Err(LimitError::ReservedKey.into());
         }
+        write.mutation.check_version(self.map.cluster_version)?;
 
         // The fingerprint covers the kind of the write and all its fields.
         let (keyspace, participant) = match &write.mutation {
@@ -274,15 +279,36 @@ impl<'a> PlanBuilder<'a> {
                 self.hash.update(&codec::encode(&(by, ttl, at_least)));
                 placed
             }
+            Mutation::IncrementUpTo { by, ttl, at_least, at_most } => {
+                let placed = self.add_key(keyspace, &write.key, tag::INCREMENT_UP_TO)?;
+                self.hash.update(&codec::encode(&(by, ttl, at_least, at_most)));
+                placed
+            }
+            Mutation::Append { value, ttl } => {
+                validate_value(value)?;
+                let placed = self.add_key(keyspace, &write.key, tag::APPEND)?;
+                self.hash_and_count(value);
+                self.hash.update(&codec::encode(ttl));
+                placed
+            }
             Mutation::Renew { .. } => {
                 let reason = "a transaction cannot renew a value; nothing was applied; send the renewal in a batch";
                 return Err(invalid(reason.into()));
             }
         };
 
-        // A key can have only one intent.
-        let is_first_write = self.written.insert((keyspace.id, write.key.clone()));
-        if !is_first_write {
+        let first_key = self.first_written_key.get_or_insert_with(|| (keyspace.id, write.key.clone()));
+
+        // Only the entry that commits can number an append, and a key can have only one intent.
+        if write.mutation.is_append() {
+            let partitioning = keyspace.options.partitioning();
+            let partition = validate_append(&write.key, partitioning)?;
+            if (keyspace.id, partition) != (first_key.0, partitioning.partition_key(&first_key.1)) {
+                let reason = "the appends of a transaction must have the keyspace and the partition key of its first \
+                              write; nothing was applied; append within one partition key, and list the appends first";
+                return Err(invalid(reason.into()));
+            }
+        } else if !self.written.insert((keyspace.id, write.key.clone())) {
             return Err(invalid(format!(
                 "key '{}' of keyspace '{}' is written twice; keep only the last write",
                 write.key.escape_ascii(),
@@ -346,8 +372,9 @@ fn deletes_in_range(part: &Part) -> bool {
 fn distinct_keys(part: &Part) -> usize {
     let read = part.reads.iter().map(|read| &read.key);
     let tested = part.conditions.iter().map(|test| &test.key);
-    let written = part.writes.iter().map(|write| &write.key);
-    read.chain(tested).chain(written).collect::<BTreeSet<_>>().len()
+    let written = part.writes.iter().filter(|write| !write.mutation.is_append()).map(|write| &write.key);
+    let appends = part.writes.iter().filter(|write| write.mutation.is_append()).count();
+    read.chain(tested).chain(written).collect::<BTreeSet<_>>().len() + appends
 }
 
 fn check_limit(count: usize, limit: usize, unit: &str) -> Result<(), RequestError> {

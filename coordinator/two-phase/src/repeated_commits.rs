@@ -17,8 +17,8 @@ use crate::planning::{place, plan, plan_of_earlier_commit};
 use crate::responses::unexpected_response;
 use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_types::{
-    AbortCause, CommitRequest, Decision, InKeyspace, KeyWrite, Mutation, Participant, RequestError, Slot,
-    TransactionId, TransactionOutcome, TransactionState, Version,
+    AbortCause, CommitRequest, Decision, InKeyspace, KeyWrite, Participant, RequestError, Slot, TransactionId,
+    TransactionOutcome, TransactionState, Version,
 };
 use std::collections::BTreeSet;
 
@@ -126,7 +126,7 @@ fn recreated_keyspaces<'a>(map: &ClusterMap, request: &'a CommitRequest, now_ms:
 /// Whether a commit on several groups runs in [internal attempts](crate::InternalAttempts). Only its home group then
 /// has a record of its id.
 fn has_internal_attempts(request: &CommitRequest) -> bool {
-    let increments = request.writes.iter().any(|write| matches!(write.what.mutation, Mutation::Increment { .. }));
+    let increments = request.writes.iter().any(|write| write.what.mutation.is_increment());
     increments && request.reads.is_empty() && request.ranges.is_empty()
 }
 

@@ -175,6 +175,7 @@ fn lost_entry(new_epoch: u64, entry: &LostEntry) -> Value {
     let write = |write: &v1::Write| {
         let value = match &write.mutation {
             Some(v1::write::Mutation::Put(put)) => Some(json::bytes(&put.value, PREVIEW_BYTES)),
+            Some(v1::write::Mutation::Append(append)) => Some(json::bytes(&append.value, PREVIEW_BYTES)),
             _ => None,
         };
         json!({"key": json::key(&write.key, PREVIEW_BYTES), "value": value})

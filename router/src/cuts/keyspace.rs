@@ -6,6 +6,7 @@
 
 use crate::calls::charge_call;
 use crate::dispatch::{Dispatch, RoutedRequest};
+use bytes::Bytes;
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::Keyspace;
 use fulcrum_routing::{RequestKind, RequestPurpose};
@@ -77,15 +78,26 @@ pub(crate) fn owners_at(
     Ok(owners)
 }
 
-/// Returns a client's read of a result of [`owner_at`].
-pub(crate) fn request_at(
+/// Returns one read for each group of the cut, with those of `positions` whose keys it serves. These keys never change
+/// their group, so no such read follows a split.
+pub(crate) fn reads_at(
     token: &SnapshotToken,
     purpose: RequestPurpose,
-    keyspace: Arc<Keyspace>,
-    owner: GroupId,
-    query: Query,
+    keyspace: &Arc<Keyspace>,
+    keys: &[Bytes],
+    positions: &[usize],
     until: Instant,
-) -> RoutedRequest {
-    let operation = Operation::Cut(token.read(owner, None, query).expect("the token contains each owner"));
-    RoutedRequest::new(purpose, RequestKind::of(&operation), keyspace, owner, operation, until)
+) -> Result<Vec<(Vec<usize>, RoutedRequest)>, RequestError> {
+    let mut parts: BTreeMap<GroupId, Vec<usize>> = BTreeMap::new();
+    for &position in positions {
+        parts.entry(owner_at(token, keyspace, keyspace.group_of(&keys[position]))?).or_default().push(position);
+    }
+    charge_call(parts.keys().map(|owner| size_of_val(token.groups[owner].committed.as_slice())).sum())?;
+
+    let reads = parts.into_iter().map(|(owner, positions)| {
+        let query = Query::get(positions.iter().map(|position| keys[*position].clone()).collect());
+        let operation = Operation::Cut(token.read(owner, None, query).expect("the token contains each owner"));
+        (positions, RoutedRequest::new(purpose, RequestKind::of(&operation), keyspace.clone(), owner, operation, until))
+    });
+    Ok(reads.collect())
 }

@@ -1,7 +1,8 @@
 //! A reader of a cut, which tells the groups when it is dropped.
 
 use super::Snapshots;
-use fulcrum_types::{Participant, SnapshotToken};
+use bytes::Bytes;
+use fulcrum_types::{GroupCut, Participant, SnapshotToken};
 use std::sync::Arc;
 
 /// What the groups learn at the end of a reader.
@@ -23,6 +24,13 @@ pub(crate) struct Reader {
 }
 
 impl Reader {
+    /// Returns the token with which a client keeps and ends the snapshot of a whole read. It has no positions, because
+    /// that snapshot need not be whole for other keys.
+    pub(crate) fn handle(&self) -> Bytes {
+        let groups = self.groups.iter().map(|at| (at.group, GroupCut::default())).collect();
+        SnapshotToken { groups, ..self.token }.encode()
+    }
+
     /// Returns a future that renews the pins once. A failure only lets them expire sooner.
     pub(crate) fn keep(&self) -> impl Future<Output = ()> + Send + use<> {
         let cutter = self.snapshots.cutter().clone();

@@ -1,8 +1,8 @@
-//! Begins, keeps and ends the snapshots of clients.
+//! Makes the cuts for snapshots that pins alone cannot give, and keeps and ends all snapshots.
 //!
-//! The clients that want the same keyspaces wait in one queue, and share its next cut. That cut begins after their
-//! calls, so it has all writes that they know of. Each client becomes a *reader* with a random id of its own.
-//! Whole reads have queues of their own. Their cuts pause only the owners of the slots that the waiting reads need.
+//! The clients that want the same keyspaces and scope wait in one queue, and share its next cut. That cut begins after
+//! their calls, so it has all writes that they know of. Each client becomes a *reader* with a random id of its own.
+//! Whole reads and watches have queues of their own. Their cuts pause only the owners of the slots that they need.
 //!
 //! Routers do not coordinate. The groups limit the time of the pauses, and tell all routers when to pause next.
 
@@ -14,15 +14,14 @@ use crate::timers::{
     SNAPSHOT_REST_PER_CUT,
 };
 use fulcrum_api::task;
-use fulcrum_api::wire::v1;
 use fulcrum_cluster::ClusterMap;
 use fulcrum_os::entropy::random_u64;
 use fulcrum_server::auth::Caller;
 use fulcrum_two_phase::cut::CutError;
-use fulcrum_types::cut::KEEP_EVERY;
+use fulcrum_two_phase::moment::Pinning;
 use fulcrum_types::{
-    Cut, CutId, CutOperation, CutPause, CutRetention, CutStep, Feature, KeyspaceId, Participant, RequestError, SlotSet,
-    SnapshotToken,
+    ClusterVersion, Cut, CutId, CutOperation, CutPause, CutRetention, CutScope, CutStep, Feature, KeyRange, KeyspaceId,
+    Participant, RequestError, SlotSet, SnapshotToken,
 };
 use futures::future::{TryFutureExt, try_join};
 use parking_lot::Mutex;
@@ -31,17 +30,18 @@ use std::ops::BitOr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until};
 
 /// Maximum number of readers in one log entry, and thus in one queue.
 const READERS_MAX: usize = 4_096;
 /// Maximum number of queues. Each makes its own cuts.
 const QUEUES_MAX: usize = 256;
+/// From this number of queues on, further readers share the cuts of whole keyspaces.
+const SCOPED_QUEUES_MAX: usize = 64;
 /// Maximum number of probes before a cut.
 const PROBES_MAX: u32 = 3;
 /// A pause may last this many times as long as the probe, in addition to [`SNAPSHOT_PAUSE_MIN`].
 const PAUSE_PER_PROBE: u32 = 6;
-const ADVICE: &str = "no snapshot was taken; try again, and see `fulcrum status`";
 
 type Keyspaces = BTreeSet<KeyspaceId>;
 /// The result of one attempt to make a cut. Dropping it withdraws the request.
@@ -51,7 +51,56 @@ pub(crate) type PendingReader = oneshot::Receiver<Result<Reader, RequestError>>;
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Subject {
     keyspaces: Keyspaces,
-    is_for_whole_reads: bool,
+    scope: CutScope,
+    readers: Readers,
+}
+
+/// The kind of readers in a queue.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Readers {
+    Clients,
+    WholeReads,
+    /// They read no pin, and only learn the positions.
+    Watches,
+}
+
+/// The snapshot that a reader needs.
+#[derive(Clone)]
+pub(crate) struct Wanted {
+    pub(crate) keyspaces: Keyspaces,
+    pub(crate) slots: SlotSet,
+    pub(crate) scope: CutScope,
+    pub(crate) retention: CutRetention,
+    /// The short id of the caller's access token.
+    pub(crate) token_id: u16,
+}
+
+impl Wanted {
+    pub(super) fn new_reader(&self) -> CutId {
+        CutId(random_u64()).with_token_id(self.token_id)
+    }
+
+    fn readers(&self) -> Readers {
+        match self.retention {
+            CutRetention::State | CutRetention::StateAndHistory => Readers::Clients,
+            CutRetention::WholeReads => Readers::WholeReads,
+            CutRetention::History => Readers::Watches,
+        }
+    }
+
+    pub(crate) fn advice(&self) -> &'static str {
+        self.readers().advice()
+    }
+}
+
+impl Readers {
+    fn advice(self) -> &'static str {
+        if self == Self::Clients {
+            "no snapshot was taken; try again, and see `fulcrum status`"
+        } else {
+            "see `fulcrum status`"
+        }
+    }
 }
 
 /// A future reader.
@@ -78,36 +127,32 @@ impl Snapshots {
         Arc::new(Self { cutter, homes: ExpectedHomes::default(), queues: Mutex::default(), ended: Mutex::default() })
     }
 
-    /// Serves `Kv.BeginSnapshot`. Waits for one cut after another, until one succeeds.
-    pub(crate) async fn begin(
-        self: &Arc<Self>,
-        caller: &Caller,
-        request: &v1::BeginSnapshotRequest,
-        until: Instant,
-    ) -> Result<v1::BeginSnapshotResponse, RequestError> {
-        let reason = format!("the groups did not allow a pause of their transactions in time; {ADVICE}");
-        let mut last_error = RequestError::Unreachable { reason };
-        while let Ok(Ok(result)) = timeout_at(until, self.enqueue_client(caller, request)?).await {
-            match result {
-                Ok(mut reader) => {
-                    reader.farewell = None;
-                    let keep_every_ms = KEEP_EVERY.as_millis() as u32;
-                    return Ok(v1::BeginSnapshotResponse { snapshot: reader.token.encode(), keep_every_ms });
-                }
-                Err(error @ RequestError::Unreachable { .. }) => last_error = error,
-                Err(error) => return Err(error),
-            }
-        }
-        Err(last_error)
-    }
-
-    /// Asks for a cut of these slots, for a whole read.
-    pub(crate) fn begin_for_read(
+    /// Asks for a cut without pins, at which a watch of a range has whole transactions.
+    pub(crate) fn begin_for_watch(
         self: &Arc<Self>,
         keyspace: KeyspaceId,
         slots: SlotSet,
+        range: &KeyRange,
     ) -> Result<PendingReader, RequestError> {
-        self.enqueue([keyspace].into(), CutId(random_u64()), CutRetention::WholeReads, slots)
+        let scope = self.allowed(CutScope::around(range));
+        self.enqueue(&Wanted {
+            keyspaces: [keyspace].into(),
+            slots,
+            scope,
+            retention: CutRetention::History,
+            token_id: 0,
+        })
+    }
+
+    /// Returns which replicas can pin without a pause. Scopes came with the same cluster version as replicated pins.
+    pub(crate) fn pinning(&self) -> Pinning {
+        let version = self.cutter.table.view().map.cluster_version;
+        if version >= ClusterVersion::THIRD { Pinning::Replicated } else { Pinning::AtPrimaries }
+    }
+
+    /// Returns this scope if the cluster has scopes, and otherwise that of all keys.
+    pub(crate) fn allowed(&self, scope: CutScope) -> CutScope {
+        if self.pinning() == Pinning::Replicated { scope } else { CutScope::ALL }
     }
 
     /// Returns the reader of a whole read that a client continues. A forged token reaches no other keyspace.
@@ -134,7 +179,8 @@ impl Snapshots {
         Ok(())
     }
 
-    fn find_keyspaces(&self, names: &[String]) -> Result<Keyspaces, RequestError> {
+    /// Returns the keyspaces that a client names for a snapshot.
+    pub(crate) fn find_keyspaces(&self, names: &[String]) -> Result<Keyspaces, RequestError> {
         if names.is_empty() {
             return Err(RequestError::Invalid { reason: "no snapshot was taken; name at least one keyspace".into() });
         }
@@ -146,36 +192,26 @@ impl Snapshots {
         names.iter().map(find).collect()
     }
 
-    fn enqueue_client(
-        self: &Arc<Self>,
-        caller: &Caller,
-        request: &v1::BeginSnapshotRequest,
-    ) -> Result<PendingReader, RequestError> {
-        let reader = CutId(random_u64()).with_token_id(caller.short_id());
-        let retention = if request.keep_history { CutRetention::StateAndHistory } else { CutRetention::State };
-        self.enqueue(self.find_keyspaces(&request.keyspaces)?, reader, retention, SlotSet::ALL)
-    }
-
-    fn enqueue(
-        self: &Arc<Self>,
-        keyspaces: Keyspaces,
-        reader: CutId,
-        retention: CutRetention,
-        slots: SlotSet,
-    ) -> Result<PendingReader, RequestError> {
-        let subject = Subject { keyspaces, is_for_whole_reads: retention == CutRetention::WholeReads };
+    /// Asks for a cut. Its scope can be wider than the wanted one.
+    pub(crate) fn enqueue(self: &Arc<Self>, wanted: &Wanted) -> Result<PendingReader, RequestError> {
+        let readers = wanted.readers();
+        let mut subject = Subject { keyspaces: wanted.keyspaces.clone(), scope: wanted.scope.clone(), readers };
         let mut queues = self.queues.lock();
         // A flood of whole reads must not keep clients from their snapshots.
-        let similar = || queues.keys().filter(|other| other.is_for_whole_reads == subject.is_for_whole_reads).count();
-        if queues.get(&subject).map_or_else(|| similar() >= QUEUES_MAX, |queue| queue.len() >= READERS_MAX) {
-            return Err(RequestError::Overloaded);
+        let similar = queues.keys().filter(|other| other.readers == readers).count();
+        if similar >= SCOPED_QUEUES_MAX && !queues.contains_key(&subject) {
+            subject.scope = CutScope::ALL;
         }
-        if !queues.contains_key(&subject) {
-            task::spawn(self.clone().serve_queue(subject.clone()));
+        match queues.get(&subject) {
+            // The limit of watches bounds their queues.
+            Some(queue) if queue.len() < READERS_MAX || readers == Readers::Watches => {}
+            None if similar < QUEUES_MAX => drop(task::spawn(self.clone().serve_queue(subject.clone()))),
+            _ => return Err(RequestError::Overloaded),
         }
 
         let (result, pending) = oneshot::channel();
-        queues.entry(subject).or_default().push(Waiter { reader, retention, slots, result });
+        let waiter = Waiter { reader: wanted.new_reader(), retention: wanted.retention, slots: wanted.slots, result };
+        queues.entry(subject).or_default().push(waiter);
         Ok(pending)
     }
 
@@ -194,14 +230,14 @@ impl Snapshots {
                 continue;
             }
             let began = Instant::now();
-            let result = async { self.cut(keyspaces, slots, turn?, &waiters).await }.await;
+            let result = async { self.cut(&subject, slots, turn?, &waiters).await }.await;
             let failed = result.as_ref().err().and_then(CutFailure::failed_group);
             failed_slots = failed.map_or(SlotSet::EMPTY, |at| slots_of(&self.cutter.table.view().map, at));
 
             // A failed group that the cut may not need must not prevent it. The readers retry without such groups.
             let has_failed = !matches!(result, Ok(_) | Err(CutFailure::Attempt(CutError::Resting { .. })));
             if has_failed && self.homes.forget(keyspaces) {
-                let reason = format!("a group was not paused; {ADVICE}");
+                let reason = format!("a group was not paused; {}", subject.readers.advice());
                 for waiter in waiters {
                     drop(waiter.result.send(Err(RequestError::Unreachable { reason: reason.clone() })));
                 }
@@ -215,13 +251,13 @@ impl Snapshots {
                 home = Some(*at);
             }
             let rest = if result.is_ok() { SNAPSHOT_REST_PER_CUT * began.elapsed() } else { SNAPSHOT_REST_MAX };
-            let advice = if subject.is_for_whole_reads { "see `fulcrum status`" } else { ADVICE };
+            let advice = subject.readers.advice();
             for waiter in waiters {
                 let reader = result.as_ref().map(|(cut, map)| Reader {
                     snapshots: self.clone(),
                     groups: cut.points.keys().copied().collect(),
                     token: cut.token(waiter.reader, map.version()),
-                    farewell: Some(Farewell::Release),
+                    farewell: (subject.readers != Readers::Watches).then_some(Farewell::Release),
                 });
                 drop(waiter.result.send(reader.map_err(|failure| failure.clone().into_error(advice))));
             }
@@ -304,12 +340,13 @@ impl Snapshots {
 
     async fn cut(
         &self,
-        keyspaces: &Keyspaces,
+        Subject { keyspaces, scope, readers }: &Subject,
         slots: SlotSet,
         duration: Duration,
         waiters: &[Waiter],
     ) -> Result<(Cut, Arc<ClusterMap>), CutFailure> {
-        let readers = waiters.iter().map(|waiter| waiter.reader).collect();
+        let listed = if *readers == Readers::Watches { &waiters[..1] } else { waiters };
+        let readers = listed.iter().map(|waiter| waiter.reader).collect();
         let retention = waiters.iter().map(|waiter| waiter.retention).max_by_key(|kept| kept.asks_for_history());
         let retention = retention.expect("a cut has a reader");
         let pause = CutPause { id: CutId(random_u64()), duration, readers, is_limited: true, retention };
@@ -317,7 +354,8 @@ impl Snapshots {
         let map = self.cutter.table.view().map.clone();
         let homes = self.expected_homes(&map, keyspaces);
         let began = Instant::now();
-        let (cut, map) = self.cutter.cut(map, |map| owners_of(map, keyspaces, slots), homes, pause).await?;
+        let (cut, map) =
+            self.cutter.cut(map, |map| owners_of(map, keyspaces, slots), homes, pause, scope.clone()).await?;
         self.homes.learn(keyspaces, &cut.home_keyspaces, began.elapsed());
         Ok((cut, map))
     }
@@ -354,7 +392,7 @@ impl Snapshots {
 }
 
 /// Returns the groups of these keyspaces that own one of the slots.
-fn owners_of(map: &ClusterMap, keyspaces: &Keyspaces, slots: SlotSet) -> Vec<Participant> {
+pub(super) fn owners_of(map: &ClusterMap, keyspaces: &Keyspaces, slots: SlotSet) -> Vec<Participant> {
     let mut groups = groups_of(map, keyspaces);
     if slots != SlotSet::ALL {
         groups.retain(|at| !(slots_of(map, *at) & slots).is_empty());

@@ -4,10 +4,10 @@
 
 use fulcrum_cluster::ClusterMap;
 use fulcrum_types::whole_read::applied_position;
-use fulcrum_types::{AppliedPositions, GroupId, Index, LastTransaction, Receipt, WholeRead};
+use fulcrum_types::{AppliedPositions, GroupId, LogPosition, Receipt, WholeRead};
 use parking_lot::Mutex;
 
-/// The positions of the groups that have had transactions.
+/// The positions of the groups.
 #[derive(Default)]
 pub(crate) struct KnownPositions(Mutex<AppliedPositions>);
 
@@ -20,12 +20,13 @@ impl KnownPositions {
 
     /// Takes the position from the receipt of a read or a commit.
     pub(crate) fn learn(&self, receipt: &Receipt) {
-        if receipt.last_transaction == Some(LastTransaction::NoneInGroupAfter(Index::ZERO)) {
-            return;
-        }
-        let position = applied_position(receipt);
+        self.learn_position(receipt.group, applied_position(receipt));
+    }
+
+    /// Takes a position that a group has applied.
+    pub(crate) fn learn_position(&self, group: GroupId, position: LogPosition) {
         let mut positions = self.0.lock();
-        let known = positions.entry(receipt.group).or_default();
+        let known = positions.entry(group).or_default();
         // Only the present epoch is of use, and a restored metadata store can make that a lower one.
         if position.epoch != known.epoch || position.index > known.index {
             *known = position;

@@ -9,7 +9,7 @@
 
 mod get;
 
-pub(crate) use get::get;
+pub(crate) use get::{get, get_at_snapshot};
 
 use crate::calls::session_map_version;
 use crate::dispatch::{Dispatch, PartResult, RoutedRequest};
@@ -111,7 +111,7 @@ async fn run_parts(
 }
 
 /// Returns the error of a part that has failed because this router reaches no node.
-pub(super) fn cut_off_error(dispatch: &Dispatch, result: &Result<Answered, RequestError>) -> Option<RequestError> {
+fn cut_off_error(dispatch: &Dispatch, result: &Result<Answered, RequestError>) -> Option<RequestError> {
     let error = result.as_ref().err()?;
     let lacks_response = matches!(error, RequestError::Unreachable { .. } | RequestError::Unknown { .. });
     (lacks_response && dispatch.backends.contact().is_cut_off()).then(|| error.clone())
@@ -144,6 +144,8 @@ pub(crate) async fn write_items(
     dispatch.catch_up(session_map_version(request.session.as_ref()), until).await?;
     let keyspace = dispatch.keyspace(&request.keyspace)?;
     keyspace.check_batch(&ops, request.write_quorum)?;
+    let version = dispatch.table.view().map.cluster_version;
+    ops.iter().try_for_each(|op| op.mutation.check_version(version))?;
     let session = request.session.map(|token| Arc::new(SessionToken::from(token)));
 
     // Issue the key here and not for each part, because a part that is split again must keep it.

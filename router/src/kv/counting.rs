@@ -41,7 +41,7 @@ impl Access<'_> {
     }
 }
 
-/// A request that counts as a call. Watches and waits for locks do not, because they wait for other clients.
+/// A request that counts as a call. Watches, mirrors and waits for locks do not, because they wait for other clients.
 pub(super) trait Counted {
     fn target(&self) -> CallTarget<'_>;
 }
@@ -62,6 +62,7 @@ counted!(GetRequest, "get", |get| (Some(&get.key), Access::Read(get.options.as_r
 counted!(PutRequest, "write", |put| (Some(&put.key), Access::Write));
 counted!(DeleteRequest, "write", |delete| (Some(&delete.key), Access::Write));
 counted!(IncrementRequest, "write", |increment| (Some(&increment.key), Access::Write));
+counted!(AppendRequest, "write", |append| (Some(&append.prefix), Access::Write));
 counted!(WriteLockRequest, "write", |write| (Some(&write.name), Access::Write));
 counted!(BatchGetRequest, "batch_get", |batch| (None, Access::Read(batch.options.as_ref())));
 counted!(BatchWriteRequest, "batch_write", |batch| (None, Access::Write));
@@ -76,6 +77,7 @@ impl Counted for Op {
             Op::Put(request) => request.target(),
             Op::Delete(request) => request.target(),
             Op::Increment(request) => request.target(),
+            Op::Append(request) => request.target(),
             Op::BatchGet(request) => request.target(),
             Op::BatchWrite(request) => request.target(),
             Op::Scan(request) => request.target(),

@@ -1,15 +1,19 @@
 //! Deletes the keys of a range, page by page.
 //!
-//! **Guarantee.** The call deletes every key that existed at its start and was not written since. It is not atomic.
+//! **Guarantee.** The call deletes every key that existed at its start and was not written since. It is not atomic. In
+//! the ordered modes, it spares every write that began after its first message, also after a resumption.
 //!
 //! **Protocol.** The router scans a page of keys and deletes them in one batch. Each delete has the version of its row
 //! as its condition, or the causal context of its row in a `leaderless` keyspace. The batch has an idempotency key, so
-//! a retry after a failover or a split returns the first outcomes. The resume token is that of the scan.
+//! a retry after a failover or a split returns the first outcomes. In the ordered modes, the router reads the
+//! [`start`] beside the first page, and skips the rows that are newer. The resume token is that of the scan, plus the
+//! start.
 //!
 //! The scan goes on while a [`window`] of batches is in flight. If a part of a batch fails, the router begins no
 //! further one. It reports all other deletes with the token from before that page, and then the error. A resumed call
 //! reads these pages again, and no longer finds the deleted keys.
 
+mod start;
 mod tombstones;
 mod window;
 
@@ -27,9 +31,10 @@ use fulcrum_cluster::limits::MAX_BATCH_OPS;
 use fulcrum_server::audit::RangeDeleteEntry;
 use fulcrum_server::lifecycle::Lifecycle;
 use fulcrum_server::telemetry::SpanAttributes;
-use fulcrum_types::{ErrorAction, Level, RequestError, TraceContext};
+use fulcrum_types::{ClusterVersion, ErrorAction, KeyRange, Level, RequestError, TraceContext, Version};
 use futures::FutureExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, try_join};
+use start::{Start, StartRead};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc};
@@ -49,7 +54,11 @@ pub(crate) struct RangeDelete {
     scan: Scan,
     /// A second scan of the range, for [`tombstones`]. Only a group with a log has them.
     second_scan: Option<Scan>,
+    /// The first page turns `start_read` into `start`. A `leaderless` keyspace has neither.
+    start_read: Option<StartRead>,
+    start: Option<Start>,
     keyspace: String,
+    /// The session of the deletes.
     session: Option<v1::SessionToken>,
     /// Time limit for reading and deleting one page.
     page_time: Duration,
@@ -81,7 +90,19 @@ impl RangeDelete {
 
         // The scan must see every acknowledged write. Each of its pages fits into one batch.
         dispatch.catch_up(session_map_version(session.as_ref()), Instant::now() + page_time).await?;
-        let options = &dispatch.keyspace(&keyspace)?.options;
+        let found = dispatch.keyspace(&keyspace)?;
+        let options = &found.options;
+
+        // Nodes of release 0.2.0 do not serve the read of a start. A token with a start proves that none is left.
+        let resumed = start::entries_of(&resume_token)?;
+        let has_start = dispatch.table.view().map.cluster_version >= ClusterVersion::THIRD || !resumed.is_empty();
+        let start_read = (has_start && options.mode.is_ordered()).then(|| StartRead {
+            keyspace: found.clone(),
+            slot: found.slot_of_range(&KeyRange::prefix(&prefix).intersect(KeyRange::new(start.clone(), end.clone()))),
+            session: session.clone().map(Into::into),
+            resumed,
+        });
+
         let keys = v1::ScanRequest {
             keyspace: keyspace.clone(),
             start,
@@ -95,7 +116,19 @@ impl RangeDelete {
         let second_scan = options.mode.is_ordered().then(|| Scan::new(dispatch.clone(), keys.clone())).transpose()?;
         let scan = Scan::new(dispatch.clone(), keys)?.with_page_rows(MAX_BATCH_OPS);
         let dispatch = dispatch.clone();
-        Ok(Self { dispatch, lifecycle, scan, second_scan, keyspace, session, page_time, pages: 0, entry })
+        Ok(Self {
+            dispatch,
+            lifecycle,
+            scan,
+            second_scan,
+            start_read,
+            start: None,
+            keyspace,
+            session,
+            page_time,
+            pages: 0,
+            entry,
+        })
     }
 
     /// Deletes until the range ends, an error occurs, or the client cancels the call.
@@ -166,7 +199,7 @@ impl RangeDelete {
             let previous_token = self.scan.resume_token();
             let trace = if self.pages < PAGES_TRACED { trace } else { None };
             self.pages += 1;
-            let page = window.beside(self.scan.next_page(until, trace)).await?;
+            let page = window.beside(self.next_page(until, trace)).await?;
             if window.has_failed() {
                 return Ok(());
             }
@@ -178,7 +211,11 @@ impl RangeDelete {
 
             let is_last = page.resume_token.is_empty();
             let key_bytes = page.rows.iter().map(|row| row.key.len() + row.context.len()).sum();
-            let pending = PendingPage { place, began, key_bytes, previous_token, next_token: page.resume_token };
+            let [previous_token, next_token] = [previous_token, page.resume_token].map(|token| match &self.start {
+                Some(start) => start.add_to(token),
+                None => token,
+            });
+            let pending = PendingPage { place, began, key_bytes, previous_token, next_token };
             window.begin(pending, self.delete_rows(page.rows, until, trace));
             if is_last {
                 return Ok(());
@@ -186,13 +223,29 @@ impl RangeDelete {
         }
     }
 
-    /// Deletes the rows of a page in one batch.
+    /// Reads a page. Reads the start beside the first one, so that it costs no round trip.
+    async fn next_page(&mut self, until: Instant, trace: Option<TraceContext>) -> Result<v1::ScanPage, RequestError> {
+        let page = self.scan.next_page(until, trace);
+        let Some(start_read) = self.start_read.take() else { return page.await };
+        let (page, start) = try_join(page, start_read.run(&self.dispatch, until, trace)).await?;
+        self.session = Some((&start.session()).into());
+        self.start = Some(start);
+        Ok(page)
+    }
+
+    /// Deletes the rows of a page in one batch, except those that were written after the start.
     fn delete_rows(
         &self,
-        rows: Vec<v1::scan_page::Row>,
+        mut rows: Vec<v1::scan_page::Row>,
         until: Instant,
         trace: Option<TraceContext>,
     ) -> BoxFuture<'static, PageResult> {
+        let is_later = |row: &mut v1::scan_page::Row| match (&self.start, &row.value) {
+            (Some(start), Some(value)) => !start.covers(&row.key, Version(value.version)),
+            _ => false,
+        };
+        let later_rows = rows.extract_if(.., is_later).count() as u64;
+
         let dispatch = self.dispatch.clone();
         let keyspace = self.keyspace.clone();
         let request = v1::BatchWriteRequest {
@@ -210,7 +263,8 @@ impl RangeDelete {
                     Err(error) => return (v1::DeleteRangeProgress::default(), Some(error)),
                 }
             }
-            let (progress, error) = summarise(written);
+            let (mut progress, error) = summarise(written);
+            progress.skipped += later_rows;
             dispatch.metrics.range_deleted(&keyspace, progress.deleted);
             (progress, error)
         })
@@ -270,7 +324,7 @@ fn delete_if_unchanged(row: v1::scan_page::Row) -> v1::Write {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_types::{Mode, Version, WriteOutcome};
+    use fulcrum_types::{Mode, WriteOutcome};
 
     #[test]
     fn only_keys_that_still_have_a_value_count_as_skipped() {

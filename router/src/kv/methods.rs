@@ -5,7 +5,8 @@ use crate::cuts::names_snapshot;
 use crate::dispatch::RoutedRequest;
 use crate::kv::counting::{CallCounter, Counted, progress_of};
 use crate::kv::delete_range::RangeDelete;
-use crate::kv::{KvService, batch, locks, pipeline, scan, snapshot_gets};
+use crate::kv::silent_groups::ListsSilentGroups;
+use crate::kv::{KvService, batch, locks, pipeline, scan};
 use fulcrum_api::trace::Span;
 use fulcrum_api::wire::batch::{PipelineRequest, PipelineResponse};
 use fulcrum_api::wire::kv::{SingleKeyWrite, get_response, outcome_response, write_response};
@@ -44,7 +45,17 @@ impl KvService {
         Ok((request, counter))
     }
 
-    /// Runs a put, delete or increment. `name` is its gRPC method.
+    /// Like [`Self::accept`]. A read that needs a silent group does not count, because its mirror answers it.
+    fn accept_read<T: Needs + Counted + ListsSilentGroups>(
+        &self,
+        request: Request<T>,
+    ) -> Result<(T, CallCounter), Status> {
+        let (request, counter) = self.accept(request)?;
+        request.reject_silent(&self.dispatch).map_err(|error| wire::status::error_to_status(&error))?;
+        Ok((request, counter))
+    }
+
+    /// Runs a put, delete, increment or append. `name` is its gRPC method.
     async fn write_one<T: Needs + Counted + TryInto<SingleKeyWrite, Error = RequestError>>(
         &self,
         name: &'static str,
@@ -95,10 +106,10 @@ impl v1::kv_server::Kv for KvService {
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
         let span = begin_for("fulcrum.v1.Kv/Get", &request);
         let until = self.unary_deadline(&request);
-        let (request, counter) = self.accept(request)?;
+        let (request, counter) = self.accept_read(request)?;
         let result = if names_snapshot(request.options.as_ref()) {
             // Without the box, every get would copy this large future.
-            Box::pin(snapshot_gets::get(&self.dispatch, request, until, span.context())).await
+            Box::pin(batch::get_at_snapshot(&self.dispatch, request, until, span.context())).await
         } else {
             let seen = read_map_version(request.options.as_ref());
             self.call(seen, until, &span, |view| RoutedRequest::get(view, request, until), get_response).await
@@ -122,11 +133,17 @@ impl v1::kv_server::Kv for KvService {
         self.write_one("fulcrum.v1.Kv/Increment", seen, request).await
     }
 
+    async fn append(&self, request: Request<v1::AppendRequest>) -> Result<Response<v1::WriteResponse>, Status> {
+        let seen = session_map_version(request.get_ref().session.as_ref());
+        self.write_one("fulcrum.v1.Kv/Append", seen, request).await
+    }
+
     async fn batch_get(&self, request: Request<v1::BatchGetRequest>) -> Result<Response<v1::BatchGetResponse>, Status> {
         let span = begin_for("fulcrum.v1.Kv/BatchGet", &request);
         let until = self.unary_deadline(&request);
-        let (request, counter) = self.accept(request)?;
-        let result = batch::get(&self.reads(), request, until, span.context()).await;
+        let reads = self.reads(&Caller::of(&request)?);
+        let (request, counter) = self.accept_read(request)?;
+        let result = batch::get(&reads, request, until, span.context()).await;
         counter.end(&result);
         end(span, result)
     }
@@ -149,8 +166,9 @@ impl v1::kv_server::Kv for KvService {
         let span = begin_for("fulcrum.v1.Kv/Scan", &request);
         let until = deadline_of(&request, self.default_deadline);
         let page_time = timeout::asked(&request).is_none().then_some(self.default_deadline);
-        let (request, mut counter) = self.accept(request)?;
-        let scan = match scan::ScanCall::new(self.reads(), request) {
+        let reads = self.reads(&Caller::of(&request)?);
+        let (request, mut counter) = self.accept_read(request)?;
+        let scan = match scan::ScanCall::new(reads, request) {
             Ok(scan) => scan,
             Err(error) => {
                 counter.record(Some(&error));
@@ -199,6 +217,13 @@ impl v1::kv_server::Kv for KvService {
         let retirement = ConnectionInfo::retirement_of(&request);
         let opened = self.watches.open(permitted(request)?, ends, retirement, span.context()).await;
         end(span, opened.map(|changes| messages.responses(changes)))
+    }
+
+    async fn mirror(&self, request: Request<v1::MirrorRequest>) -> Result<Response<v1::MirrorResponse>, Status> {
+        let span = begin_for("fulcrum.v1.Kv/Mirror", &request);
+        let until = self.unary_deadline(&request);
+        let response = self.mirrors.call(permitted(request)?, until, span.context()).await;
+        end(span, response)
     }
 
     type AwaitLockStream = ReceiverStream<Result<v1::AwaitLockResponse, Status>>;
@@ -252,7 +277,7 @@ impl v1::kv_server::Kv for KvService {
         let messages = StreamMessages::of(&request);
         let retirement = ConnectionInfo::retirement_of(&request);
         let requests = messages.requests(request.into_inner());
-        let pipeline = pipeline::Pipeline::new(self.reads(), self.default_deadline, caller);
+        let pipeline = pipeline::Pipeline::new(self.reads(&caller), self.default_deadline, caller);
         Account::current().spawn(pipeline::serve(pipeline, retirement, requests, answers));
         Ok(Response::new(messages.responses(ReceiverStream::new(stream))))
     }
@@ -265,7 +290,8 @@ impl v1::kv_server::Kv for KvService {
         let until = self.unary_deadline(&request);
         let caller = Caller::of(&request)?;
         let request = permitted(request)?;
-        let begin = self.snapshots.begin(&caller, &request, until);
+        let reads = self.reads(&caller);
+        let begin = reads.begin_snapshot(&request, until);
         end(span, self.dispatch.backends.contact().read_until_cut_off(begin).await)
     }
 

@@ -16,6 +16,7 @@ mod submission;
 
 use crate::cuts::Snapshots;
 use crate::dispatch::Dispatch;
+use crate::kv::silent_groups::reject_silent;
 use crate::kv::whole::Reads;
 use fulcrum_api::wire::batch::{PipelineRequest, PipelineResponse};
 use fulcrum_api::wire::{status, trace, v1};
@@ -105,7 +106,7 @@ pub(super) async fn serve(
 
 impl Pipeline {
     pub(super) fn new(reads: Reads, default_deadline: Duration, caller: Caller) -> Arc<Self> {
-        let Reads { dispatch, snapshots } = reads;
+        let Reads { dispatch, snapshots, .. } = reads;
         Arc::new(Self {
             dispatch,
             snapshots,
@@ -117,7 +118,7 @@ impl Pipeline {
     }
 
     fn reads(&self) -> Reads {
-        Reads { dispatch: self.dispatch.clone(), snapshots: self.snapshots.clone() }
+        Reads { dispatch: self.dispatch.clone(), snapshots: self.snapshots.clone(), token_id: self.caller.short_id() }
     }
 
     fn in_flight_max(&self) -> usize {
@@ -146,11 +147,12 @@ impl Pipeline {
         Ok(count)
     }
 
-    /// Fails if the caller lacks a right for the operation, or if the stream is ending.
+    /// Fails if the caller lacks a right for the operation, if it needs a silent group, or if the stream is ending.
     fn check(&self, operation: &v1::PipelineOp, end: Option<StreamEnd>) -> Result<(), RequestError> {
         // `Submission::add` rejects an empty operation.
         let Some(op) = &operation.op else { return Ok(()) };
         in_trace(trace::from_wire(&operation.trace), || check_operation(op, &self.caller))?;
+        reject_silent(op, &self.dispatch)?;
         end.map_or(Ok(()), |end| Err(end.error()))
     }
 }

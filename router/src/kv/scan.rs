@@ -15,6 +15,7 @@
 mod call;
 mod count;
 mod merge;
+mod one_part;
 mod requests;
 pub mod resume_token;
 
@@ -38,6 +39,7 @@ use fulcrum_types::{
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use merge::{Merge, Page, Read, Row, RowValues, rank};
+use one_part::Attempt;
 use requests::ScanRequest;
 use std::collections::BTreeMap;
 use std::iter::once;
@@ -95,6 +97,7 @@ pub(crate) struct Scan {
     merge: Merge,
     /// Collects the receipts of a scan that must be whole without a snapshot.
     proof: Option<WholeRead>,
+    attempt: Option<Attempt>,
     /// The map version by which the slots in `merge` are assigned.
     assigned_map: Option<MapVersion>,
     /// The receipt of each group's latest read.
@@ -147,6 +150,7 @@ impl Scan {
             merge: Merge::new(&range, direction, limit),
             limit,
             proof: None,
+            attempt: None,
             range,
             direction,
             slot,
@@ -184,13 +188,6 @@ impl Scan {
         self.slot.map_or_else(|| slots.sets().keys().copied().collect(), |slot| vec![slots.group_of(slot)])
     }
 
-    /// Whether a page should be sent. A whole scan that ends within its first page needs no cut, so that page is large
-    /// if the keyspace has transactions.
-    fn is_ready(&self, page: &Page) -> bool {
-        let holds_back = self.proof.as_ref().is_some_and(|proof| proof.has_transactions() && !proof.is_continued());
-        if holds_back { page.is_large() } else { page.is_ready() }
-    }
-
     /// Returns the next page. Its resume token is empty at the end of the range.
     pub(crate) async fn next_page(
         &mut self,
@@ -210,7 +207,7 @@ impl Scan {
                 counted += Box::pin(self.count(until, trace)).await?;
                 break;
             }
-            if self.is_ready(&page) || is_finished {
+            if is_finished || self.ends_page(&page) {
                 break;
             }
             let round = self.begin_round(until, trace).await?;
@@ -252,6 +249,7 @@ impl Scan {
             resume_token,
             receipts: receipts.into_values().map(|receipt| (*receipt).into()).collect(),
             count,
+            snapshot: Bytes::new(),
         }
     }
 

@@ -18,7 +18,8 @@
 //! **Splits.** A watch follows a child only after it has passed the split in the parent's log, so the changes of each
 //! key stay in order. The router then sends the whole token again.
 //!
-//! A watch that ends at a snapshot needs no subscription ([`bounded`]).
+//! A watch that ends at a snapshot needs no subscription ([`bounded`]). A watch with current values reports them as
+//! complete only when its client has [`whole`] transactions.
 
 mod bounded;
 mod current;
@@ -27,14 +28,20 @@ mod follow;
 mod limiter;
 mod members;
 mod memory;
+mod mirror;
 mod output;
 mod poll;
 mod progress;
+mod proofs;
 mod start;
 mod steps;
 mod subscription;
 mod task;
+mod whole;
 
+pub(super) use mirror::Mirrors;
+
+use crate::cuts::Snapshots;
 use crate::dispatch::{Dispatch, RoutedRequest, validate_bound};
 use crate::metrics::WatchLag;
 use crate::timers::WATCH_GROUP_TIMEOUT;
@@ -51,6 +58,7 @@ use futures::{Stream, StreamExt};
 use limiter::StepLimiter;
 use memory::WatchMemory;
 use output::{QueuedMessage, WatchOutput};
+use proofs::GroupAges;
 use std::sync::Arc;
 use std::time::Duration;
 use subscription::{Memberships, Subscriptions};
@@ -59,6 +67,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
+use whole::PassedTransactions;
 
 /// Maximum number of messages queued for a client. The watch blocks while the queue is full.
 const MESSAGES_AHEAD: usize = 4;
@@ -68,6 +77,7 @@ const GROUPS_PER_PERMIT: usize = 16;
 /// What the watches of a router share.
 pub(super) struct Watches {
     dispatch: Arc<Dispatch>,
+    snapshots: Arc<Snapshots>,
     /// Time limit for finding the start of a watch.
     default_deadline: Duration,
     subscriptions: Arc<Subscriptions>,
@@ -83,9 +93,10 @@ pub(super) struct Watches {
 }
 
 impl Watches {
-    pub(super) fn new(dispatch: Arc<Dispatch>, default_deadline: Duration) -> Arc<Self> {
+    pub(super) fn new(dispatch: Arc<Dispatch>, snapshots: Arc<Snapshots>, default_deadline: Duration) -> Arc<Self> {
         Arc::new(Self {
             dispatch,
+            snapshots,
             default_deadline,
             subscriptions: Arc::default(),
             starts: start::SharedStarts::default(),
@@ -100,11 +111,24 @@ impl Watches {
     /// disconnects, `ends_at` is reached or an error occurs.
     pub(super) async fn open(
         self: &Arc<Self>,
-        mut request: v1::WatchRequest,
+        request: v1::WatchRequest,
         ends_at: Option<Instant>,
         retirement: Retirement,
         trace: Option<TraceContext>,
     ) -> Result<impl Stream<Item = Result<v1::WatchResponse, Status>> + use<>, RequestError> {
+        let (_, messages) = self.start(request, ends_at, retirement, trace, None).await?;
+        Ok(ReceiverStream::new(messages).map(|message| message.response))
+    }
+
+    /// Like [`Self::open`], but returns the watch and its queue.
+    async fn start(
+        self: &Arc<Self>,
+        mut request: v1::WatchRequest,
+        ends_at: Option<Instant>,
+        retirement: Retirement,
+        trace: Option<TraceContext>,
+        mirror: Option<GroupAges>,
+    ) -> Result<(Arc<Watch>, mpsc::Receiver<Box<QueuedMessage>>), RequestError> {
         let until = Instant::now() + self.default_deadline;
         let from = start::requested_token(&self.dispatch, &mut request, until).await?;
 
@@ -129,7 +153,7 @@ impl Watches {
                     watches: self,
                     keyspace: &keyspace,
                     selection: &selection,
-                    include_current: request.include_current,
+                    current_after: request.include_current.then(|| request.current_after.to_vec().into()),
                     trace,
                 };
                 let token = async {
@@ -148,15 +172,18 @@ impl Watches {
             watches: self.clone(),
             lag: self.dispatch.metrics.new_watch_lag(&keyspace),
             keyspace,
-            memberships: Memberships::new(&selection, group_count),
+            memberships: Memberships::new(&selection, group_count, mirror.is_some()),
+            mirror,
             selection,
             is_resumed,
+            passed: PassedTransactions::new(&token, is_resumed),
             retirement,
             end: end.transpose()?.map(Box::new),
             output: WatchOutput::new(responses, token),
         };
-        Account::current().spawn(Arc::new(watch).run(ends_at, memory, opening));
-        Ok(ReceiverStream::new(stream).map(|message| message.response))
+        let watch = Arc::new(watch);
+        Account::current().spawn(watch.clone().run(ends_at, memory, opening));
+        Ok((watch, stream))
     }
 }
 
@@ -206,9 +233,12 @@ struct Watch {
     selection: Selection,
     /// Whether the watch continues from a token. Its client can then hold current values that the token does not show.
     is_resumed: bool,
+    passed: PassedTransactions,
     retirement: Retirement,
     end: Option<Box<WatchEnd>>,
     memberships: Memberships,
+    /// Set if the watch serves a [`mirror`].
+    mirror: Option<GroupAges>,
     output: WatchOutput,
     lag: Arc<WatchLag>,
 }

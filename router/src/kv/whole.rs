@@ -1,32 +1,29 @@
-//! What batches and scans share to be whole. [`WholeRead`] decides whether a result is.
-//!
-//! A result that is not whole is read again, because its responses have brought newer positions. After a few rounds,
-//! the read also asks for a cut, and takes whichever succeeds first. A cut never delays plain writes.
+//! What batches, scans and the snapshots of clients share to be whole. [`search`] finds their moment.
 
-use crate::cuts::{PendingReader, Reader, Snapshots, decode_charged};
+mod search;
+
+use search::Found;
+pub(super) use search::Parts;
+
+use crate::calls::{GROUP_BYTES, charge_call};
+use crate::cuts::{Reader, Snapshots, Wanted, decode_charged, groups_of};
 use crate::dispatch::Dispatch;
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::Keyspace;
-use fulcrum_routing::ReadConsistency;
-#[cfg(doc)]
-use fulcrum_types::WholeRead;
-use fulcrum_types::{ClusterVersion, KeyspaceId, Level, RequestError, SlotSet};
+use fulcrum_routing::{Fallback, ReadConsistency};
+use fulcrum_two_phase::moment::{Moment, MomentGoal, MomentInput};
+use fulcrum_types::cut::KEEP_EVERY;
+use fulcrum_types::{ClusterVersion, CutRetention, CutScope, KeyspaceId, Level, RequestError, SlotSet};
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::Instant;
 
-/// A read asks for a cut after this many rounds.
-const ROUNDS_BEFORE_CUT: u32 = 4;
-/// While it waits for the cut, it makes a further round after this time. A cut across regions can take seconds.
-const ROUND_EVERY: Duration = Duration::from_millis(100);
-/// A long read that is whole so far waits at most this long for a cut. A full disk, for example, never gives one.
-const CUT_WAIT_MAX: Duration = Duration::from_secs(5);
-
-/// What batches and scans need.
+/// What the batches and scans of one caller need.
 #[derive(Clone)]
 pub(crate) struct Reads {
     pub(super) dispatch: Arc<Dispatch>,
     pub(super) snapshots: Arc<Snapshots>,
+    /// The short id of the caller's access token.
+    pub(super) token_id: u16,
 }
 
 impl Reads {
@@ -48,16 +45,93 @@ impl Reads {
         Ok(self.snapshots.resume(keyspace, token))
     }
 
-    /// Counts a whole read, by the way in which it has found its moment.
-    pub(super) fn count(&self, keyspace: &Keyspace, claim: Result<Claim, &RequestError>) {
-        let way = match claim {
-            Ok(Claim::Whole { repeats: 0 }) => "one_round",
-            Ok(Claim::Whole { .. }) => "repeated",
-            Ok(Claim::Cut { .. }) => "snapshot",
-            Ok(Claim::Lowered(_)) | Err(RequestError::NotWhole { .. }) => "failed",
-            Ok(Claim::Torn) | Err(_) => return,
-        };
-        self.dispatch.metrics.whole_reads_total.with_label_values(&[keyspace.name.as_str(), way]).inc();
+    /// Describes the snapshot of a whole read.
+    pub(super) fn wanted(&self, keyspace: KeyspaceId, slots: SlotSet, scope: CutScope) -> Wanted {
+        let scope = self.snapshots.allowed(scope);
+        Wanted {
+            keyspaces: [keyspace].into(),
+            slots,
+            scope,
+            retention: CutRetention::WholeReads,
+            token_id: self.token_id,
+        }
+    }
+
+    /// Reads the first part of a whole read. The search gives up before `until`, to have time for a snapshot's reads.
+    pub(super) async fn first_part<P: Parts>(
+        &self,
+        parts: &mut P,
+        keyspace: &Keyspace,
+        fallback: Option<&Fallback>,
+        until: Instant,
+    ) -> Result<(P::Part, Claim), RequestError> {
+        let time = until.saturating_duration_since(Instant::now()) * 7 / 8;
+        let target = fallback.and_then(|fallback| fallback.within);
+        let found = self.search(parts, MomentGoal::Read, target.map_or(time, |target| target.min(time))).await?;
+
+        let count =
+            |way| self.dispatch.metrics.whole_reads_total.with_label_values(&[keyspace.name.as_str(), way]).inc();
+        match found {
+            Found::At(part, Moment::Round { repeats }) => {
+                count(if repeats == 0 { "one_round" } else { "repeated" });
+                Ok((part, Claim::Whole { repeats }))
+            }
+            Found::At(part, Moment::Snapshot { repeats, has_paused }) => {
+                count(if has_paused { "snapshot" } else { "pinned" });
+                Ok((part, Claim::Cut { repeats }))
+            }
+            Found::At(part, Moment::None) => Ok((part, Claim::Torn)),
+            Found::TooLate { last_round, failure } => {
+                count("failed");
+                let cause = failure
+                    .map_or(" while transactions changed its keys".into(), |failure| format!(" ({})", failure.why()));
+                let claim = Claim::lowered_or(fallback, not_whole(&format!("it got no snapshot in time{cause}")))?;
+                Ok((last_round.expect("a read gives up only after a round"), claim))
+            }
+        }
+    }
+
+    /// Serves `Kv.BeginSnapshot`.
+    pub(super) async fn begin_snapshot(
+        &self,
+        request: &v1::BeginSnapshotRequest,
+        until: Instant,
+    ) -> Result<v1::BeginSnapshotResponse, RequestError> {
+        let keyspaces = self.snapshots.find_keyspaces(&request.keyspaces)?;
+        charge_call(groups_of(&self.dispatch.table.view().map, &keyspaces).len() * GROUP_BYTES)?;
+        let retention = if request.keep_history { CutRetention::StateAndHistory } else { CutRetention::State };
+        let mut wanted =
+            Wanted { keyspaces, slots: SlotSet::ALL, scope: CutScope::ALL, retention, token_id: self.token_id };
+
+        match self.search(&mut wanted, MomentGoal::Snapshot, until.saturating_duration_since(Instant::now())).await? {
+            Found::At(mut reader, _) => {
+                reader.farewell = None;
+                let keep_every_ms = KEEP_EVERY.as_millis() as u32;
+                Ok(v1::BeginSnapshotResponse { snapshot: reader.token.encode(), keep_every_ms })
+            }
+            Found::TooLate { failure, .. } => Err(failure.unwrap_or_else(|| {
+                let reason =
+                    format!("the groups did not allow a pause of their transactions in time; {}", wanted.advice());
+                RequestError::Unreachable { reason }
+            })),
+        }
+    }
+}
+
+/// A client's snapshot is a read whose first part is the reader itself.
+impl Parts for Wanted {
+    type Part = Reader;
+
+    async fn read_round(&mut self) -> Result<(Reader, MomentInput), RequestError> {
+        unreachable!("the search for a client's snapshot reads no keys")
+    }
+
+    fn wanted(&self) -> Wanted {
+        self.clone()
+    }
+
+    async fn read_snapshot(&mut self, reader: Reader, _: Wanted) -> Result<Reader, RequestError> {
+        Ok(reader)
     }
 }
 
@@ -69,7 +143,7 @@ pub(super) enum Claim {
     Whole {
         repeats: u32,
     },
-    /// The result comes from a cut that the router has made for it.
+    /// The result comes from a snapshot that the router has made for it.
     Cut {
         repeats: u32,
     },
@@ -79,8 +153,8 @@ pub(super) enum Claim {
 
 impl Claim {
     /// Returns the claim of a read that accepts a weaker level, or else the error that has kept it from being whole.
-    pub(super) fn lowered_or(consistency: &ReadConsistency, error: RequestError) -> Result<Self, RequestError> {
-        let level = consistency.fallback.as_ref().and_then(|fallback| fallback.levels.first());
+    pub(super) fn lowered_or(fallback: Option<&Fallback>, error: RequestError) -> Result<Self, RequestError> {
+        let level = fallback.and_then(|fallback| fallback.levels.first());
         level.map(|level| Self::Lowered(*level)).ok_or(error)
     }
 
@@ -93,7 +167,7 @@ impl Claim {
                     receipt.whole = true;
                     receipt.rounds += repeats;
                 }
-                // The pause was committed after the call began, so the pin has every write from before the call.
+                // The group has pinned after the call began, so the pin has every write from before the call.
                 Self::Cut { repeats } => {
                     receipt.whole = true;
                     receipt.rounds += repeats + 1;
@@ -111,91 +185,6 @@ impl Claim {
     }
 }
 
-/// Decides what a read tries after a round whose result was not whole.
-pub(super) struct Escalation<'a> {
-    reads: &'a Reads,
-    keyspace: KeyspaceId,
-    began: Instant,
-    until: Instant,
-    /// The rounds that have failed.
-    pub(super) repeats: u32,
-    /// The cut that the read has asked for, with its slots.
-    pending: Option<(SlotSet, PendingReader)>,
-    /// Why the last cut has failed.
-    failure: Option<RequestError>,
-}
-
-impl<'a> Escalation<'a> {
-    /// `until` is the deadline of the read. It gives up earlier, to have time for a cut's reads or for a weaker result.
-    pub(super) fn new(reads: &'a Reads, keyspace: KeyspaceId, consistency: &ReadConsistency, until: Instant) -> Self {
-        let now = Instant::now();
-        let time = until.saturating_duration_since(now) * 7 / 8;
-        let target = consistency.fallback.as_ref().and_then(|fallback| fallback.within);
-        let until = now + target.map_or(time, |target| target.min(time));
-        Self { reads, keyspace, began: now, until, repeats: 0, pending: None, failure: None }
-    }
-
-    /// Returns a cut of these slots, or `None` if the read should make a further round. A result of several parts
-    /// `needs_cut` if its keyspace has transactions, however its rounds end.
-    pub(super) async fn next(&mut self, slots: SlotSet, needs_cut: bool) -> Result<Option<Reader>, RequestError> {
-        self.check_time()?;
-        self.repeats += 1;
-        if needs_cut {
-            return self.await_cut(slots, self.until.min(Instant::now() + CUT_WAIT_MAX)).await;
-        }
-        if self.repeats < ROUNDS_BEFORE_CUT {
-            return Ok(None);
-        }
-        self.await_cut(slots, self.until.min(Instant::now() + ROUND_EVERY)).await
-    }
-
-    /// Whether a whole first part should go on without a cut, until a transaction overtakes it.
-    pub(super) fn has_waited_enough(&self) -> bool {
-        Instant::now() >= self.until.min(self.began + CUT_WAIT_MAX)
-    }
-
-    /// Returns the result of the first read of a cut, or `None` if the replicas have lost that cut.
-    pub(super) fn unless_lost<T>(&mut self, result: Result<T, RequestError>) -> Result<Option<T>, RequestError> {
-        if let Err(lost @ RequestError::SnapshotLost { .. }) = result {
-            self.failure = Some(lost);
-            return Ok(None);
-        }
-        result.map(Some)
-    }
-
-    fn check_time(&self) -> Result<(), RequestError> {
-        if Instant::now() < self.until {
-            return Ok(());
-        }
-        let cause = self.failure.as_ref().map_or(String::new(), |failure| format!(" ({})", failure.why()));
-        Err(not_whole(&format!("transactions change its keys, and it got no snapshot in time{cause}")))
-    }
-
-    async fn await_cut(&mut self, slots: SlotSet, until: Instant) -> Result<Option<Reader>, RequestError> {
-        // The slots shrink if a group fails, and the cut must not wait for that group.
-        let pending = match self.pending.take() {
-            Some((asked, pending)) if asked == slots => Ok(pending),
-            _ => self.reads.snapshots.begin_for_read(self.keyspace, slots),
-        };
-        let mut pending = match pending {
-            Ok(pending) => pending,
-            Err(full) => {
-                self.failure = Some(full);
-                sleep_until(until.min(Instant::now() + ROUND_EVERY)).await;
-                return Ok(None);
-            }
-        };
-        let wait = async { Ok(timeout_at(until, &mut pending).await) };
-        match self.reads.dispatch.backends.contact().read_until_cut_off(wait).await? {
-            Ok(Ok(Ok(reader))) => return Ok(Some(reader)),
-            Ok(Ok(Err(failure))) => self.failure = Some(failure),
-            Ok(Err(_)) => return Err(RequestError::Reconnect),
-            Err(_) => self.pending = Some((slots, pending)),
-        }
-        Ok(None)
-    }
-}
-
 /// Returns the error of a read that cannot be whole.
 pub(super) fn not_whole(cause: &str) -> RequestError {
     let reason = format!(
@@ -205,7 +194,7 @@ pub(super) fn not_whole(cause: &str) -> RequestError {
     RequestError::NotWhole { reason }
 }
 
-/// Returns the error of a read without a cut, which a transaction has overtaken between two of its parts.
+/// Returns the error of a read that a router of 0.2.0 has begun without a snapshot, once a transaction overtakes it.
 pub(super) fn overtaken() -> RequestError {
     not_whole("it began without a snapshot, and a transaction has since written keys that it has yet to read")
 }
@@ -214,7 +203,8 @@ pub(super) fn overtaken() -> RequestError {
 pub(super) fn explain_lost_cut(error: RequestError) -> RequestError {
     match error {
         RequestError::SnapshotLost { .. } => not_whole(
-            "its snapshot was unused for 10 minutes, is 24 hours old, has given way to others, or a disk was filling",
+            "its snapshot was unused for 10 minutes, is 24 hours old, has exceeded the limit of snapshots, or a disk was \
+             filling",
         ),
         error => error,
     }

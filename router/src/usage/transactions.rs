@@ -7,9 +7,7 @@ use fulcrum_cluster::ClusterMap;
 use fulcrum_coordinator::TransactionObserver;
 use fulcrum_routing::RoutingTable;
 use fulcrum_routing::local_reads::transaction_allows;
-use fulcrum_types::{
-    CommitRequest, GroupId, Locking, Mutation, PrepareRequest, Receipt, SessionToken, TransactionRead,
-};
+use fulcrum_types::{CommitRequest, GroupId, Locking, PrepareRequest, Receipt, SessionToken, TransactionRead};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -63,9 +61,10 @@ impl TransactionObserver for TransactionUsage {
 /// advice takes their number only from here.
 fn rounds_of_commit(commit: &CommitRequest, receipts: &[Receipt], home: GroupId) -> Vec<Round> {
     let calls = receipts.iter().map(|receipt| (receipt.group, Access::Write));
-    let has_increments = commit.writes.iter().any(|write| matches!(write.what.mutation, Mutation::Increment { .. }));
+    let mut mutations = commit.writes.iter().map(|write| &write.what.mutation);
+    let home_votes_last = mutations.any(|mutation| mutation.is_increment() || mutation.is_append());
     let is_retry = commit.priority.0 != commit.id;
-    if !has_increments && !is_retry && receipts.len() <= PrepareRequest::PARALLEL_MAX {
+    if !home_votes_last && !is_retry && receipts.len() <= PrepareRequest::PARALLEL_MAX {
         return vec![calls.collect()];
     }
 

@@ -151,6 +151,7 @@ impl RoutedRequest {
         until: Instant,
     ) -> Result<Self, RequestError> {
         let write = request.try_into()?;
+        write.op.mutation.check_version(view.map.cluster_version)?;
         Ok(Self::decoded_write(find_keyspace(view, &write.keyspace)?, write, until))
     }
 

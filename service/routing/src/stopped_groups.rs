@@ -48,6 +48,14 @@ impl NodeHealth {
 }
 
 impl RoutingView {
+    /// Returns whether a group is stopped, and most of its replicas are silent. No failover will then end that soon.
+    #[must_use]
+    pub fn is_down(&self, group: GroupId) -> bool {
+        let replicas = self.map.replicas(group);
+        let silent = replicas.iter().filter_map(|node| self.nodes.get(*node)).filter(|node| node.is_suspected());
+        2 * silent.count() > replicas.len() && self.is_stopped(group)
+    }
+
     /// Returns whether an ordered group is known to be stopped, and then has its nodes probed again.
     #[must_use]
     pub fn is_stopped(&self, group: GroupId) -> bool {

@@ -66,8 +66,8 @@ const _: () = assert!(
 pub(crate) const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// The pin of a client's snapshot ends at this age, counted from the pause or the last restart.
 pub(crate) const SNAPSHOT_AGE_MAX: Duration = Duration::from_secs(24 * 3_600);
-/// The store writes such a pin to disk after this time. Most snapshots end earlier.
-pub(crate) const SNAPSHOT_WRITTEN_AFTER: Duration = Duration::from_secs(5);
+/// From this age on, placement waits for such a pin. Most snapshots end earlier.
+pub(crate) const SNAPSHOT_LASTS_AFTER: Duration = Duration::from_secs(5);
 /// For this long, a `Keep` entry also serves the other readers of its pin.
 pub(crate) const KEEP_SHARED_FOR: Duration = Duration::from_secs(5);
 /// After this time without a renewal or a read, a snapshot seems abandoned.

@@ -50,7 +50,7 @@ impl RequestConverter {
         self.request(keyspace, group, consistency.request(keyspace, group, Query::get(vec![wire.key])))
     }
 
-    /// Converts a put, delete or increment.
+    /// Converts a put, delete, increment or append.
     pub(super) fn write(
         &self,
         wire: impl TryInto<SingleKeyWrite, Error = RequestError>,

@@ -79,6 +79,10 @@ impl v1::kv_server::Kv for KvService {
         self.call(request, RequestConverter::write, write_response).await
     }
 
+    async fn append(&self, request: Request<v1::AppendRequest>) -> Result<Response<v1::WriteResponse>, Status> {
+        self.call(request, RequestConverter::write, write_response).await
+    }
+
     async fn get_outcome(
         &self,
         request: Request<v1::GetOutcomeRequest>,
@@ -134,6 +138,10 @@ impl v1::kv_server::Kv for KvService {
 
     async fn watch(&self, _: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         only_at_routers("watch")
+    }
+
+    async fn mirror(&self, _: Request<v1::MirrorRequest>) -> Result<Response<v1::MirrorResponse>, Status> {
+        only_at_routers("mirror")
     }
 
     type AwaitLockStream = BoxStream<'static, Result<v1::AwaitLockResponse, Status>>;

@@ -99,12 +99,12 @@ pub trait Backend: Reader + Send {
         0
     }
 
-    /// Keeps the current state of a group across restarts. `newer` has the changes above the backend, newest first.
-    /// A backend may lose a pin, for example on a full disk or in a crash within `delay`. By default, it keeps none.
-    fn pin(&mut self, _: PinId, _newer: Vec<Batch>, _delay: Duration) {}
+    /// Keeps the current state of a group across restarts. `newer` has the unsubmitted changes, newest first. The pin
+    /// becomes durable with the next checkpoint, unless the disk has no room for it. By default, a backend keeps none.
+    fn pin(&mut self, _: PinId, _newer: Vec<Batch>) {}
 
-    /// Whether there is memory for more pins.
-    fn pin_room(&self) -> PinRoom {
+    /// Whether there is memory for more pins. `newer_bytes` is the size of the unsubmitted changes.
+    fn pin_room(&self, _newer_bytes: u64) -> PinRoom {
         PinRoom::Ample
     }
 

@@ -4,12 +4,12 @@
 //! A batch consists of cleared ranges and of changes to single keys. The clears apply first: clearing a range drops the
 //! earlier changes within it, so all remaining changes are newer.
 
-use super::changes::{Changes, Location};
+use super::changes::{Changes, Location, OVERHEAD_BYTES};
 use super::keys::group_of;
 use super::space::Space;
 use bytes::Bytes;
 use fulcrum_types::{Direction, GroupId, KeyRange};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// Changes in the direction of a walk: a key, and its new value or `None` for a removal.
@@ -36,11 +36,11 @@ struct SpaceChanges {
 impl SpaceChanges {
     /// Changes the partition of a group, and keeps the totals up to date.
     fn update(&mut self, group: u64, update: impl FnOnce(&mut Changes)) {
-        let part = Changes::make_mut(self.by_group.entry(group).or_default());
+        let part = self.by_group.entry(group).or_default();
         self.bytes -= part.bytes();
         self.len -= part.len();
         self.clears -= part.cleared().len();
-        update(part);
+        update(Changes::make_mut(part));
         self.bytes += part.bytes();
         self.len += part.len();
         self.clears += part.cleared().len();
@@ -132,6 +132,53 @@ impl Batch {
         copy
     }
 
+    /// The layers of the changes to one group's state, newest first.
+    pub(super) fn state_layers(&self, group: GroupId) -> impl Iterator<Item = &Changes> {
+        self.state_changes(group).into_iter().flat_map(Changes::layers)
+    }
+
+    /// Drops the changes to one group's state.
+    pub(super) fn remove_state(&mut self, group: GroupId) {
+        let parts = &mut self.spaces[Space::State as usize];
+        if let Some(part) = parts.by_group.remove(&group.0) {
+            parts.bytes -= part.bytes();
+            parts.len -= part.len();
+            parts.clears -= part.cleared().len();
+        }
+    }
+
+    /// Returns what has happened to a group's state between two snapshots of the same batches, each newest first.
+    /// The work does not depend on the layers that they share.
+    pub(super) fn state_difference(group: GroupId, earlier: &[Arc<Batch>], later: &[Arc<Batch>]) -> Batch {
+        let clears = |batch: &Arc<Batch>| batch.state_changes(group).map_or(Vec::new(), |part| part.cleared().to_vec());
+        let earlier_clears = Vec::from_iter(earlier.iter().flat_map(clears));
+        let mut difference = Batch::default();
+        for range in later.iter().flat_map(clears).filter(|range| !earlier_clears.contains(range)) {
+            difference.clear(Space::State, range);
+        }
+
+        // A repeated clear can hide the changes of an older batch, so a layer below a clear never counts as shared.
+        let above_clears = |batches: &[Arc<Batch>]| {
+            let count = batches.iter().position(|batch| !clears(batch).is_empty()).map_or(batches.len(), |at| at + 1);
+            BTreeSet::from_iter(
+                batches[..count].iter().flat_map(|batch| batch.state_layers(group)).map(Changes::address),
+            )
+        };
+        let shared = &above_clears(earlier) & &above_clears(later);
+        let layers = later.iter().chain(earlier).flat_map(|batch| batch.state_layers(group));
+
+        for key in layers.filter(|layer| !shared.contains(&layer.address())).flat_map(|layer| layer.own_keys(group)) {
+            let find = |batches: &[Arc<Batch>]| batches.iter().find_map(|batch| batch.change(Space::State, &key));
+            // A new key leaves no tombstone if it is removed, so a missing change is a removal too.
+            let value = find(later).flatten();
+            let known = difference.change(Space::State, &key).or_else(|| find(earlier));
+            if known.as_ref() != Some(&value) {
+                difference.set(Space::State, key.into(), value);
+            }
+        }
+        difference
+    }
+
     /// Size of the changes to one group's state, in bytes.
     pub(super) fn state_bytes(&self, group: GroupId) -> u64 {
         self.spaces[Space::State as usize].by_group.get(&group.0).map_or(0, |part| part.bytes() as u64)
@@ -185,7 +232,6 @@ impl Batch {
 
     /// Estimated size in memory or in the journal, in bytes. It includes the overhead of each change.
     pub(super) fn footprint(&self) -> u64 {
-        const OVERHEAD_BYTES: usize = 64;
         (self.bytes() + OVERHEAD_BYTES * (self.len() + 1)) as u64
     }
 

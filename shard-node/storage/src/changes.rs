@@ -10,6 +10,7 @@
 //! ```
 //!
 //! A snapshot shares the map. A copy of a large map would stall the event loop, so later changes form a new *layer*.
+//! Later writes merge small layers again, so that their number does not follow the number of snapshots.
 
 mod buffer;
 
@@ -18,7 +19,7 @@ pub use buffer::Location;
 use super::keys::{GENERATION_END, GROUP_BYTES, StateKind, group_of};
 use buffer::Buffer;
 use bytes::Bytes;
-use fulcrum_types::{Direction, KeyRange};
+use fulcrum_types::{Direction, GroupId, KeyRange};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::iter::{from_fn, once, successors};
@@ -29,8 +30,14 @@ use std::sync::Arc;
 const HEAD_END: usize = GROUP_BYTES + 23;
 /// Values up to this many bytes are copied into the buffer.
 const SMALL_BYTES: usize = 512;
-/// The n-th layer is copied if it has fewer than n² times this many changes. A million changes have at most 29 layers.
-const COPIED_CHANGES: usize = 128;
+/// The n-th layer stays if it has n times this many changes, because its merge would stall the event loop.
+const MERGED_CHANGES_MAX: usize = 2048;
+/// A merge copies a layer that a snapshot shares, unless it is more than this many times as large as the next one.
+const COPY_RATIO: usize = 4;
+/// Smaller layers count with this many changes.
+const LAYER_CHANGES_MIN: usize = 8;
+/// Estimated size of a change beside its key and its value, in bytes.
+pub(super) const OVERHEAD_BYTES: usize = 64;
 
 type Bounds = (Bound<Key>, Bound<Key>);
 
@@ -164,7 +171,7 @@ pub(super) struct Changes {
     by_key: BTreeMap<Key, Change>,
     /// Buffer that holds the small values. It can also contain stale values that later changes replaced.
     small: Buffer,
-    /// Size of the keys and values in `by_key`.
+    /// Size of the keys and values in `by_key`, and of those that a merge of frozen layers has replaced.
     bytes: usize,
     /// The part of `bytes` that is [bookkeeping](StateKind::is_bookkeeping).
     bookkeeping_bytes: usize,
@@ -177,16 +184,53 @@ pub(super) struct Changes {
 impl Changes {
     /// Like [`Arc::make_mut`], but adds a layer instead of copying a large one.
     pub(super) fn make_mut(shared: &mut Arc<Self>) -> &mut Self {
-        if Arc::strong_count(shared) > 1 && shared.by_key.len() >= COPIED_CHANGES * shared.layers().count().pow(2) {
+        let is_frozen = Arc::strong_count(shared) > 1;
+        while shared.is_merge_due(is_frozen) {
+            let mut newest = Arc::unwrap_or_clone(std::mem::take(shared));
+            *shared = newest.older.take().expect("a merge needs two layers");
+            let merged = Arc::make_mut(shared);
+            merged.cleared = std::mem::take(&mut newest.cleared);
+            merged.small.invalidate_locations();
+            // Snapshots can still hold the replaced values, so these keep counting towards the next checkpoint.
+            let held_bytes = if is_frozen { merged.bytes + newest.bytes } else { 0 };
+            merged.insert_layers(newest);
+            merged.bytes = merged.bytes.max(held_bytes);
+        }
+        if Arc::strong_count(shared) > 1 {
             *shared =
                 Arc::new(Self { cleared: shared.cleared.clone(), older: Some(shared.clone()), ..Self::default() });
         }
         Arc::make_mut(shared)
     }
 
+    /// Whether the two newest layers should become one. Only a new snapshot, which has frozen them, justifies a copy.
+    fn is_merge_due(&self, is_frozen: bool) -> bool {
+        let Some(older) = &self.older else { return false };
+        let changes = self.by_key.len().max(LAYER_CHANGES_MIN);
+        let is_cheap =
+            if is_frozen { older.by_key.len() <= COPY_RATIO * changes } else { Arc::strong_count(older) == 1 };
+        is_cheap && changes < MERGED_CHANGES_MAX * self.layers().count()
+    }
+
     /// Newest first.
-    fn layers(&self) -> impl Iterator<Item = &Self> {
+    pub(super) fn layers(&self) -> impl Iterator<Item = &Self> {
         successors(Some(self), |layer| layer.older.as_deref())
+    }
+
+    /// Identifies a layer while a snapshot shares it.
+    pub(super) fn address(&self) -> usize {
+        std::ptr::from_ref(self).addr()
+    }
+
+    /// The keys of this layer, without those of older ones.
+    pub(super) fn own_keys(&self, group: GroupId) -> impl Iterator<Item = Vec<u8>> {
+        self.by_key.keys().map(move |key| key.to_vec(group.0))
+    }
+
+    /// Estimated size of this layer in memory, without older ones.
+    pub(super) fn own_footprint(&self, with_large_values: bool) -> u64 {
+        let bytes = if with_large_values { self.bytes } else { self.bytes.min(self.small.len()) };
+        (bytes + OVERHEAD_BYTES * self.by_key.len()) as u64
     }
 
     /// Adds a new value, or a removal if `value` is `None`.
@@ -474,16 +518,34 @@ mod tests {
     #[test]
     fn frequent_snapshots_cause_few_layers_and_small_copies() {
         let mut changes = Arc::<Changes>::default();
-        for round in 0..50 {
+        let mut copied = 0;
+        for round in 0..2_000 {
             let snapshot = changes.clone();
             let newest = Changes::make_mut(&mut changes);
-            assert!(newest.by_key.len() < 15_000, "round {round} has copied {} changes", newest.by_key.len());
-            for number in 0..1_000 {
-                newest.set(&numbered(1_000 * round + number), None);
+            assert!(newest.by_key.len() < 30_000, "round {round} has copied {} changes", newest.by_key.len());
+            copied += newest.by_key.len();
+            for number in 0..25 {
+                newest.set(&numbered(25 * round + number), None);
             }
-            assert_eq!(snapshot.len(), 1_000 * round as usize);
+            assert_eq!(snapshot.len(), 25 * round as usize);
+            assert!(changes.layers().count() <= 8, "round {round} has {} layers", changes.layers().count());
         }
-        assert!(changes.layers().count() <= 11);
+        assert!(copied < 15 * changes.len(), "{copied}");
+    }
+
+    #[test]
+    fn the_next_write_merges_the_layers_of_past_snapshots() {
+        let mut changes = Arc::<Changes>::default();
+        let mut snapshots = Vec::new();
+        for number in 0..3_000 {
+            Changes::make_mut(&mut changes).set(&numbered(number), None);
+            snapshots.push(changes.clone());
+        }
+        assert!(changes.layers().count() > 1);
+
+        drop(snapshots);
+        Changes::make_mut(&mut changes).set(&numbered(0), None);
+        assert_eq!((changes.layers().count(), changes.len()), (1, 3_000));
     }
 
     #[test]
@@ -543,13 +605,23 @@ mod tests {
         let mut layered = Arc::<Changes>::default();
         let mut flat = Changes::default();
         let mut snapshots = Vec::new();
-        for _ in 0..20 {
-            for _ in 0..400 {
-                change_both(&mut random, [Changes::make_mut(&mut layered), &mut flat]);
+        // No merge combines layers that differ so much in size.
+        for count in [3_000, 500, 100, 20] {
+            for number in random.choose_multiple(0..3_000, count) {
+                for changes in [Changes::make_mut(&mut layered), &mut flat] {
+                    changes.set(&numbered(number), Some(count.to_string().into()));
+                }
             }
             snapshots.push((layered.clone(), flat.clone()));
         }
         assert!(layered.layers().count() >= 4);
+
+        for count in [5, 40, 400].repeat(7) {
+            for _ in 0..count {
+                change_both(&mut random, [Changes::make_mut(&mut layered), &mut flat]);
+            }
+            snapshots.push((layered.clone(), flat.clone()));
+        }
 
         let absorbed = |later: &Changes| {
             let mut earlier = Changes::default();
@@ -557,7 +629,8 @@ mod tests {
             earlier.absorb(later.clone());
             earlier
         };
-        snapshots.push((Arc::new(absorbed(&layered)), absorbed(&flat)));
+        let merged = snapshots.iter().step_by(3).map(|(layered, flat)| (Arc::new(absorbed(layered)), absorbed(flat)));
+        snapshots.extend(Vec::from_iter(merged));
 
         for (layered, flat) in snapshots {
             assert!((0..3_100).map(numbered).all(|key| layered.get(&key) == flat.get(&key)));

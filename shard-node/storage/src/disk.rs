@@ -35,7 +35,6 @@ use splits::Forks;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 /// This many checkpoints follow the last write. The first frees the space of deleted data, and the others shrink the
 /// two files of the journal.
@@ -124,7 +123,7 @@ impl CheckpointSchedule {
         let idle_after = engine.idle_after;
         let interval = if is_urgent { idle_after / URGENT_DIVISOR } else { idle_after * CHECKPOINT_IDLE_PERIODS };
         let has_changes = self.idle_checkpoints > 0 || !deferred.is_empty();
-        has_changes && os().now().since(self.last_began) >= interval
+        os().now().since(self.last_began) >= interval && (has_changes || engine.pins.lock().has_waiting())
     }
 }
 
@@ -268,15 +267,17 @@ impl Backend for DiskBackend {
         self.snapshots.queued_bytes()
     }
 
-    fn pin(&mut self, id: PinId, newer: Vec<Batch>, delay: Duration) {
-        let own = self.layers().map(|layer| layer.state_of(id.group));
-        let layers = newer.into_iter().chain(own).map(Arc::new).collect();
+    fn pin(&mut self, id: PinId, newer: Vec<Batch>) {
+        let part = |batch: &Batch| batch.changes_state_of(id.group).then(|| Arc::new(batch.state_of(id.group)));
+        let layers = newer.iter().chain(self.last_batch.as_deref()).chain([&self.recent]).filter_map(part).collect();
+        let older = self.checkpointing.iter().filter_map(|batch| part(batch)).collect();
         let trees = self.tables.snapshot(Some(id.group)).trees;
-        self.engine.pins.lock().insert(id, Pin { layers, trees, due_at: os().now() + delay });
+        self.engine.pins.lock().add(id, self.checkpoints_begun + 1, layers, older, trees);
     }
 
-    fn pin_room(&self) -> PinRoom {
-        self.engine.pins.lock().room(os().now())
+    fn pin_room(&self, newer_bytes: u64) -> PinRoom {
+        let live_bytes = newer_bytes + self.layers().map(Batch::footprint).sum::<u64>();
+        self.engine.pins.lock().room(live_bytes, self.engine.reserve.checkpoint_bytes())
     }
 
     fn pin_costs(&self) -> Arc<PinCosts> {
@@ -289,10 +290,18 @@ impl Backend for DiskBackend {
 
     fn unpin(&mut self, group: GroupId, label: Option<&[u8]>) {
         let mut pins = self.engine.pins.lock();
-        let ids = pins.of_group(group).map(|(id, _)| id).filter(|id| label.is_none_or(|label| id.label == label));
-        let released: Vec<Pin> = ids.cloned().collect::<Vec<_>>().iter().filter_map(|id| pins.remove(id)).collect();
+        let ids = match label {
+            Some(label) => vec![PinId { group, label: Bytes::copy_from_slice(label) }],
+            None => pins.of_group(group).map(|(id, _)| id.clone()).collect(),
+        };
+        let released: Vec<Pin> = ids.iter().filter_map(|id| pins.remove(id)).collect();
         drop(pins);
-        drop(released);
+
+        // A pin can be the last holder of a finished checkpoint's changes, and freeing them is slow.
+        let finished = self.engine.checkpoints_finished.load(Ordering::Relaxed);
+        if released.iter().any(|pin| !pin.layers.is_empty() && pin.first_checkpoint <= finished) {
+            self.threads.free(released);
+        }
     }
 
     fn written_pin(&self, id: &PinId) -> Option<Box<dyn Reader + Send>> {

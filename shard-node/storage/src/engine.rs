@@ -7,7 +7,7 @@ mod forks;
 mod pins;
 
 pub(crate) use forks::{ForkJob, ForkResult};
-pub(crate) use pins::{Pin, PinContents};
+pub(crate) use pins::{Pin, WaitingPin};
 
 use super::directory::Directory;
 use super::error::StorageError;
@@ -106,7 +106,7 @@ impl Engine {
             forks: ForkQueue::default(),
             next_file: AtomicU64::default(),
             received_files: Mutex::default(),
-            pins: Mutex::new(Pins::new(options.checkpoint_bytes)),
+            pins: Mutex::default(),
             pin_costs: Mutex::default(),
             pinned_copy_bytes: AtomicU64::default(),
             checkpoints_finished: AtomicU64::default(),

@@ -88,11 +88,13 @@ pub enum StateKind {
     Purged = 25,
     /// Present once the group has had a transaction. Absent in cluster version 1.
     HadTransaction = 26,
+    /// The number of the last append. Absent until the first one.
+    LastAppended = 27,
 }
 
 impl StateKind {
     /// All kinds of an ordered group, in order.
-    pub const ALL: [StateKind; 19] = [
+    pub const ALL: [StateKind; 20] = [
         StateKind::KeptSlots,
         StateKind::Applied,
         StateKind::Value,
@@ -112,6 +114,7 @@ impl StateKind {
         StateKind::Leases,
         StateKind::Purged,
         StateKind::HadTransaction,
+        StateKind::LastAppended,
     ];
 
     /// Returns the kind of an ordered group with this tag.

@@ -154,10 +154,12 @@ pub struct StoreSnapshot {
 }
 
 impl StoreSnapshot {
-    pub(super) fn new(layers: Vec<Batch>, backend: Box<dyn Reader + Send>, filters: SlotFilters) -> Self {
+    pub(super) fn new(mut layers: Vec<Batch>, backend: Box<dyn Reader + Send>, filters: SlotFilters) -> Self {
+        layers.retain(|layer| !layer.is_empty());
         Self { layers, backend, filters }
     }
 
+    #[cfg(test)]
     pub(super) fn layers(&self) -> &[Batch] {
         &self.layers
     }

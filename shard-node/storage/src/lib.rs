@@ -122,7 +122,7 @@ pub use log::LogBase;
 #[cfg(any(test, feature = "simulation"))]
 pub use memory::{MemoryBackend, MemoryDisk, VolumeUsage};
 pub use os::DiskSpace;
-pub use pins::{HeldSpace, PinCosts, PinId, PinRoom};
+pub use pins::{PinCosts, PinId, PinRoom};
 pub use reader::{BYTES_PER_WORK, RangeIter, Reader, Record, RecordIter};
 pub use salvage::{salvage, set_aside_folder};
 #[cfg(feature = "simulation")]

@@ -21,6 +21,7 @@ mod fork;
 mod garbage;
 mod merge;
 mod moves;
+mod pin_tables;
 mod pinned;
 mod rewrite;
 mod scrub;
@@ -29,13 +30,13 @@ pub(super) use blocked::Checkpoint;
 
 use super::batch::Batch;
 use super::deleter::UnusedFile;
-use super::engine::{Engine, Pin};
+use super::engine::Engine;
 use super::error::StorageError;
 use super::fetch::FileOffset;
 use super::keys::TreeId;
 use super::os::{Receiver, os, scaled};
 use super::reserve::{Claim, Reserve};
-use super::tables::{FileSummary, FileWriter, Manifest, ManifestWriter, Trees};
+use super::tables::{FileSummary, FileWriter, Manifest, ManifestWriter, Trees, files_of};
 use blocked::BlockedCheckpoint;
 use fulcrum_types::Mono;
 use merge::MergeId;
@@ -135,8 +136,8 @@ impl Maintenance {
             }
         }
 
-        for (id, trees) in &manifest.pins {
-            engine.pins.lock().insert(id.clone(), Pin::durable(trees));
+        for (id, trees) in manifest.pins() {
+            engine.pins.lock().add_written(id.clone(), trees);
         }
         let now = os().now();
         *engine.files.counters.scrubbed_at.lock() = now;
@@ -205,15 +206,12 @@ impl Maintenance {
         }
 
         // `guard` records the error, so that the store does not count as closed cleanly.
-        let _ = engine.guard(|| {
-            self.tend_blocked_checkpoint()?;
-            self.store_pins(Mono(u64::MAX))
-        });
+        let _ = engine.guard(|| self.tend_blocked_checkpoint());
     }
 
     /// Does one step of background work. Returns whether more may be due.
     fn background_step(&mut self) -> Result<bool, StorageError> {
-        self.store_pins(os().now())?;
+        self.unlist_released_pins()?;
         self.delete_obsolete();
         self.tend_blocked_checkpoint()?;
         let now = os().now();
@@ -253,7 +251,7 @@ impl Maintenance {
     fn delete_obsolete(&mut self) {
         self.obsolete.extend(self.engine.received_files.lock().extract_if(.., |(_, file)| file.is_unused()));
         for (number, _) in self.obsolete.extract_if(.., |(_, summary)| summary.is_unused()) {
-            self.pinned.measure_soon();
+            self.pinned.note_file_change();
             // The space of a pin must be free before its cost disappears, or a history would give way in between.
             if self.pinned.has_cost(number) && !self.engine.reserve.is_ample() {
                 self.engine.files.delete(number);
@@ -314,15 +312,17 @@ impl Maintenance {
         change(self, &mut edit)?;
         let Edit { mut manifest, file } = edit;
 
-        // List exactly the files in use. A new pin can need a file that a merge has replaced since.
+        // List exactly the files in use. A fork can need a file that a merge has replaced since.
         manifest.trees.retain(|_, tree| tree.tables().next().is_some());
-        let used = used_bytes(manifest.pins.values().chain([&manifest.trees]));
-        manifest.files.extend(self.obsolete.iter().cloned());
-        manifest.files.extend(self.engine.received_files.lock().iter().cloned());
-        manifest.files.retain(|file, _| used.contains_key(file));
+        let used = files_of(&manifest.trees);
+        let mut known = std::mem::take(&mut manifest.files);
+        known.extend(self.obsolete.iter().cloned());
+        known.extend(self.engine.received_files.lock().iter().cloned());
+        known.retain(|file, _| used.contains(file) || manifest.is_pinned(*file));
+        manifest.files = known;
 
         // The file and its name must be durable before the manifest lists it.
-        if used.contains_key(&number) {
+        if used.contains(&number) || manifest.is_pinned(number) {
             let (file, summary) = file.finish().map_err(failed)?;
             files.directory.sync_tables().map_err(failed)?;
             self.engine.written_bytes.fetch_add(summary.bytes, Ordering::Relaxed);
@@ -344,12 +344,12 @@ impl Maintenance {
         self.engine.received_files.lock().retain(|(number, _)| !manifest.files.contains_key(number));
         self.update_shared_tables(&manifest.trees);
         self.garbage_merges.retain(|id| manifest.trees.get(id).is_some_and(|tree| tree.merges().last() == Some(0)));
-        self.pinned.measure_soon();
+        self.pinned.note_file_change();
 
         // Recompute how much of each file the live trees use.
         let now = os().now();
         let old_usage = std::mem::take(&mut self.usage);
-        for (file, used_bytes) in used_bytes([&manifest.trees]) {
+        for (file, used_bytes) in used_bytes(&manifest.trees) {
             let written_at = old_usage.get(&file).map_or(now, |usage| usage.written_at);
             self.usage.insert(file, FileUsage { written_at, used_bytes });
         }
@@ -400,8 +400,8 @@ fn file_numbers(folder: &Path) -> io::Result<Vec<u64>> {
 }
 
 /// Returns the size of the tables in each file. A table counts once, however often it is listed.
-fn used_bytes<'a>(trees: impl IntoIterator<Item = &'a Trees>) -> BTreeMap<u64, u64> {
-    let tables = trees.into_iter().flat_map(Trees::values).flat_map(|tree| tree.tables());
+fn used_bytes(trees: &Trees) -> BTreeMap<u64, u64> {
+    let tables = trees.values().flat_map(|tree| tree.tables());
     let sizes: BTreeMap<FileOffset, u64> = tables.map(|table| (table.id(), table.bytes())).collect();
 
     let mut used = BTreeMap::new();

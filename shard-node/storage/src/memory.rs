@@ -379,7 +379,7 @@ impl Disk {
         match self.capacity {
             _ if self.fullness != Fullness::Normal => 0,
             Some(capacity) => {
-                capacity.saturating_sub(self.state_bytes(&KeyRange::default()) + self.pin_costs().written_bytes())
+                capacity.saturating_sub(self.state_bytes(&KeyRange::default()) + self.pin_costs().bytes())
             }
             None => self.volume.as_ref().map_or(u64::MAX, Volume::spare_bytes),
         }
@@ -490,6 +490,7 @@ impl Backend for MemoryBackend {
 
         if let Some(volume) = &mut disk.volume {
             volume.note_checkpoint();
+            disk.pins.note_checkpoint();
         }
 
         // A waiting batch takes the deferred changes with it.
@@ -505,8 +506,8 @@ impl Backend for MemoryBackend {
         }
     }
 
-    fn pin(&mut self, id: PinId, newer: Vec<Batch>, delay: Duration) {
-        self.disk.lock().pin(id, &newer, delay);
+    fn pin(&mut self, id: PinId, newer: Vec<Batch>) {
+        self.disk.lock().pin(id, &newer);
     }
 
     fn pin_costs(&self) -> Arc<PinCosts> {

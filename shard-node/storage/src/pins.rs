@@ -5,7 +5,7 @@ use fulcrum_types::GroupId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Whether a backend has the memory and the write budget for more pins of snapshots.
+/// Whether a backend has the memory for more pins. What they share with the live states does not count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PinRoom {
     /// There is room for more.
@@ -16,40 +16,20 @@ pub enum PinRoom {
     LacksMemory,
 }
 
-/// Disk space that one pin holds, or several pins together.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct HeldSpace {
-    /// What the release of all these pins would free.
-    pub bytes: u64,
-    /// False for changes in memory, which will take the space when their pin is due.
-    pub is_written: bool,
-}
-
 /// What the pins cost beyond the live data.
 #[derive(Debug, Default)]
 pub struct PinCosts {
-    /// It includes the space of released pins until that is free.
-    pub spaces: Vec<HeldSpace>,
+    /// The size of each space that one pin or several hold. It includes those of released pins until they are free.
+    pub spaces: Vec<u64>,
     /// The positions in `spaces` that each pin holds. Pins without a cost are absent.
     pub by_pin: BTreeMap<PinId, Vec<usize>>,
 }
 
 impl PinCosts {
-    /// The size of the spaces that the disk already lacks.
+    /// The size of all spaces.
     #[must_use]
-    pub fn written_bytes(&self) -> u64 {
-        self.spaces.iter().filter(|space| space.is_written).map(|space| space.bytes).sum()
-    }
-
-    /// Adds a pin that holds some of the known spaces, and one of its own.
-    pub(super) fn add(&mut self, id: PinId, mut spaces: Vec<usize>, own: HeldSpace) {
-        if own.bytes > 0 {
-            spaces.push(self.spaces.len());
-            self.spaces.push(own);
-        }
-        if !spaces.is_empty() {
-            self.by_pin.insert(id, spaces);
-        }
+    pub fn bytes(&self) -> u64 {
+        self.spaces.iter().sum()
     }
 }
 

@@ -17,6 +17,8 @@ mod model;
 #[cfg(feature = "simulation")]
 mod node_disk;
 #[cfg(test)]
+mod pins;
+#[cfg(test)]
 pub(crate) mod scale;
 #[cfg(test)]
 mod search;

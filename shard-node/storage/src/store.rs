@@ -35,7 +35,6 @@ use fulcrum_types::{Direction, GroupId, KeyRange, Version};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 /// The work of starting a walk. A small record counts 1.
 pub const SEEK_WORK: usize = 32;
@@ -486,17 +485,17 @@ impl Store {
     }
 
     /// Like [`Store::snapshot_of`]. Until [`Store::unpin`], [`Store::pins`] returns the snapshot even after a restart.
-    /// The backend waits for `delay` before it writes the pin.
-    pub fn pin(&mut self, id: PinId, delay: Duration) -> StoreSnapshot {
-        let snapshot = self.snapshot_of(id.group);
-        self.backend.pin(id, snapshot.layers().to_vec(), delay);
-        snapshot
+    /// The pin becomes durable together with the changes that were deferred before it, and costs no write until then.
+    pub fn pin(&mut self, id: PinId) -> StoreSnapshot {
+        let group = id.group;
+        self.backend.pin(id, vec![self.deferred.state_of(group), self.open.state_of(group)]);
+        self.snapshot_of(group)
     }
 
     /// See [`Backend::pin_room`].
     #[must_use]
     pub fn pin_room(&self) -> PinRoom {
-        self.backend.pin_room()
+        self.backend.pin_room(self.deferred.footprint() + self.open.footprint())
     }
 
     /// See [`Backend::pin_costs`].

@@ -36,7 +36,7 @@ use super::reader::{Reader, RecordIter};
 use super::space::Space;
 use bytes::Bytes;
 use fulcrum_types::{Direction, GroupId, KeyRange};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -155,6 +155,11 @@ impl Reader for Tables {
         let trees = std::iter::once(first).chain(trees.map(|(_, tree)| tree));
         Box::new(trees.flat_map(move |tree| self.walk_tree(space, tree, range.clone(), direction)))
     }
+}
+
+/// Returns the numbers of the files in which these trees have tables.
+pub(super) fn files_of(trees: &Trees) -> BTreeSet<u64> {
+    trees.values().flat_map(|tree| tree.tables()).map(|table| table.file).collect()
 }
 
 /// Removes the cleared ranges from the tables. Returns the trees that they concern.

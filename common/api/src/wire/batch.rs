@@ -114,6 +114,7 @@ pub fn payload_bytes(op: &Op) -> usize {
         Op::Put(put) => put.key.len() + put.value.len() + put.context.len(),
         Op::Delete(delete) => delete.key.len() + delete.context.len(),
         Op::Increment(increment) => increment.key.len(),
+        Op::Append(append) => append.prefix.len() + append.value.len(),
         Op::BatchGet(batch) => batch.encoded_len(),
         Op::BatchWrite(batch) => batch.encoded_len(),
         Op::Scan(scan) => scan.encoded_len(),

@@ -7,8 +7,8 @@ use fulcrum_cluster::key::validate_write;
 use fulcrum_cluster::keyspace::Keyspace;
 use fulcrum_cluster::locks;
 use fulcrum_types::{
-    Answer, Answered, GroupId, IdempotencyKey, Mutation, Operation, RecordedOutcome, RequestError, SessionToken,
-    Siblings, VersionedValue, WriteOp, WriteOutcome, WriteRequest,
+    Answer, Answered, GroupId, IdempotencyKey, Increment, Mutation, Operation, RecordedOutcome, RequestError,
+    SessionToken, Siblings, VersionedValue, WriteOp, WriteOutcome, WriteRequest,
 };
 
 /// A decoded put, delete or increment.
@@ -95,13 +95,27 @@ impl TryFrom<v1::DeleteRequest> for SingleKeyWrite {
 impl TryFrom<v1::IncrementRequest> for SingleKeyWrite {
     type Error = RequestError;
     fn try_from(wire: v1::IncrementRequest) -> Result<Self, RequestError> {
-        let increment = Mutation::Increment { by: wire.by, ttl: types::ttl(wire.ttl_ms), at_least: wire.at_least };
+        let v1::IncrementRequest { by, ttl_ms, at_least, at_most, .. } = wire;
+        let increment = Increment { by, ttl: types::ttl(ttl_ms), at_least, at_most };
         Ok(Self {
             keyspace: wire.keyspace,
-            op: WriteOp::new(wire.key, increment),
+            op: WriteOp::new(wire.key, increment.into()),
             idempotency: wire.idempotency.map(TryInto::try_into).transpose()?,
             session: wire.session.map(Into::into),
             quorum: wire.write_quorum,
+        })
+    }
+}
+
+impl TryFrom<v1::AppendRequest> for SingleKeyWrite {
+    type Error = RequestError;
+    fn try_from(wire: v1::AppendRequest) -> Result<Self, RequestError> {
+        Ok(Self {
+            keyspace: wire.keyspace,
+            op: WriteOp::new(wire.prefix, Mutation::Append { value: wire.value, ttl: types::ttl(wire.ttl_ms) }),
+            idempotency: wire.idempotency.map(TryInto::try_into).transpose()?,
+            session: wire.session.map(Into::into),
+            quorum: 0,
         })
     }
 }

@@ -62,12 +62,16 @@ pub fn request_from_wire(wire: internal::Request) -> Result<GroupRequest, Malfor
 pub fn response_to_wire(id: u64, mut result: Result<Answered, RequestError>) -> internal::Response {
     let mut strings = Vec::new();
     let mut last_transactions = Bytes::new();
+    let mut intents = Bytes::new();
     if let Ok(answered) = &mut result {
         answered.answer.for_each_string(|string| strings.push(std::mem::take(string)));
         last_transactions = encode_last_transactions(answered);
+        if let Answer::Changes { intents: Some(known), .. } = &answered.answer {
+            intents = codec::encode(known);
+        }
     }
 
-    internal::Response { id, result: codec::encode_versioned(&result), strings, last_transactions }
+    internal::Response { id, result: codec::encode_versioned(&result), strings, last_transactions, intents }
 }
 
 /// Encodes the last transaction of each page of a node scan, or else that of the receipt. Empty if there is none.
@@ -113,6 +117,11 @@ pub fn response_from_wire(wire: internal::Response) -> Result<Result<Reply, Requ
             expected += 1;
         });
         decode_last_transactions(&wire.last_transactions, answered)?;
+        if let Answer::Changes { intents, .. } = &mut answered.answer
+            && !wire.intents.is_empty()
+        {
+            *intents = Some(codec::decode(&wire.intents)?);
+        }
     }
 
     if found != expected {
@@ -190,7 +199,8 @@ mod tests {
                 time,
                 polled_at: time,
                 split: None,
-                resolved: Vec::new(),
+                resolved: Box::default(),
+                intents: Some([(7, Version(3))].into()),
             },
             Answer::Transaction(TransactionAnswer::Observations(Observations { observed, ranges, met_intents: true })),
         ] {

@@ -42,6 +42,7 @@ pub fn code(error: &RequestError) -> Code {
         | RequestError::Stopped { .. }
         | RequestError::Reconnect
         | RequestError::NoDataLeft
+        | RequestError::GroupSilent { .. }
         | RequestError::ReceiptViolated { .. }
         | RequestError::Unreachable { .. } => Code::Unavailable,
         RequestError::TooManySiblings | RequestError::NotIncremented { .. } | RequestError::NotWhole { .. } => {
@@ -149,7 +150,7 @@ fn add_details(wire: &mut v1::Error, error: &RequestError) {
             wire.seen = Some((*after).into());
             wire.kept_after = kept_after.0;
         }
-        RequestError::SnapshotLost { group } => wire.group = group.0,
+        RequestError::SnapshotLost { group } | RequestError::GroupSilent { group } => wire.group = group.0,
         RequestError::DiskFull { node } => wire.primary_hint = Some(node.0),
         RequestError::TooManySnapshots { group, most } => {
             wire.group = group.0;
@@ -303,6 +304,7 @@ pub fn error_from_wire(error: v1::Error) -> RequestError {
         "STOPPED" => RequestError::Stopped { reason: error.message },
         "RECEIPT_VIOLATED" => RequestError::ReceiptViolated { reason: error.message },
         "UNREACHABLE" => RequestError::Unreachable { reason: error.message },
+        "GROUP_SILENT" => RequestError::GroupSilent { group: GroupId(error.group) },
         "NOT_WHOLE" => RequestError::NotWhole { reason: error.message },
         "INVALID" => RequestError::Invalid { reason: error.message },
         "UNKNOWN" => RequestError::Unknown { reason: error.message },
@@ -415,6 +417,7 @@ mod tests {
             RequestError::ReceiptViolated { reason: reason() },
             RequestError::SnapshotLost { group: GroupId(4) },
             RequestError::NotWhole { reason: reason() },
+            RequestError::GroupSilent { group: GroupId(4) },
             RequestError::DiskFull { node: NodeId(2) },
             RequestError::QuotaExceeded { keyspace: "orders".into(), used_bytes: 11, max_bytes: 10 },
             RequestError::TooManySnapshots { group: GroupId(4), most: 4 },

@@ -78,6 +78,7 @@ impl super::v1::pipeline_op::Op {
             Self::Put(_) => ("put", "fulcrum.v1.Kv/Put"),
             Self::Delete(_) => ("delete", "fulcrum.v1.Kv/Delete"),
             Self::Increment(_) => ("increment", "fulcrum.v1.Kv/Increment"),
+            Self::Append(_) => ("append", "fulcrum.v1.Kv/Append"),
             Self::BatchGet(_) => ("batch_get", "fulcrum.v1.Kv/BatchGet"),
             Self::BatchWrite(_) => ("batch_write", "fulcrum.v1.Kv/BatchWrite"),
             Self::Scan(_) => ("scan", "fulcrum.v1.Kv/Scan"),

@@ -263,10 +263,11 @@ impl TryFrom<v1::CommitRequest> for CommitRequest {
 impl From<Committed> for v1::CommitResponse {
     fn from(committed: Committed) -> Self {
         let outcome = match committed.outcome {
-            CommitOutcome::Committed { versions, rounds } => {
+            CommitOutcome::Committed { versions, rounds, appended_keys } => {
                 commit_response::Outcome::Committed(commit_response::Committed {
                     versions: versions.into_iter().map(|version| version.0).collect(),
                     rounds,
+                    appended_keys,
                 })
             }
             CommitOutcome::ConditionFailed { key, current, is_fence } => {
@@ -288,6 +289,7 @@ impl TryFrom<v1::CommitResponse> for Committed {
             commit_response::Outcome::Committed(committed) => CommitOutcome::Committed {
                 versions: committed.versions.into_iter().map(Version).collect(),
                 rounds: committed.rounds,
+                appended_keys: committed.appended_keys,
             },
             commit_response::Outcome::ConditionFailed(failed) => CommitOutcome::ConditionFailed {
                 key: failed.key.ok_or_else(|| Malformed::missing("condition_failed.key"))?.into(),
@@ -321,13 +323,15 @@ impl TryFrom<v1::TransactionOutcomeRequest> for OutcomeRequest {
 
 impl From<CommittedPart> for outcome_response::Part {
     fn from(part: CommittedPart) -> Self {
-        Self { keyspace: part.participant.keyspace.0, group: part.participant.group.0, version: part.version.0 }
+        let CommittedPart { participant: Participant { keyspace, group }, version, first_appended } = part;
+        Self { keyspace: keyspace.0, group: group.0, version: version.0, first_appended }
     }
 }
 
 impl From<outcome_response::Part> for CommittedPart {
     fn from(wire: outcome_response::Part) -> Self {
-        Self::new(Participant::new(wire.keyspace, wire.group), Version(wire.version))
+        let participant = Participant::new(wire.keyspace, wire.group);
+        Self { participant, version: Version(wire.version), first_appended: wire.first_appended }
     }
 }
 
@@ -572,7 +576,11 @@ mod tests {
             ranges: vec![RangeRows { rows: vec![(key(), value)], check: Bytes::from_static(b"check") }],
             receipts: vec![receipt()],
         });
-        let committed = CommitOutcome::Committed { versions: vec![Version(3), Version(4)], rounds: 2 };
+        let committed = CommitOutcome::Committed {
+            versions: vec![Version(3), Version(4)],
+            rounds: 2,
+            appended_keys: vec!["k".into()],
+        };
         let failed =
             |current| CommitOutcome::ConditionFailed { key: named(key()), current, is_fence: current.is_some() };
         for outcome in [committed, failed(None), failed(Some(Version(0)))] {

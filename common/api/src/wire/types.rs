@@ -8,9 +8,9 @@ use super::{Malformed, v1};
 use fulcrum_cluster::limits::MIN_EXPIRES_AT_MS;
 use fulcrum_cluster::rights::{Grant, Scope};
 use fulcrum_types::{
-    ClientId, Condition, Epoch, Fsync, GroupId, IdempotencyKey, Index, InvalidInput, Level, LogPosition, LoweredBy,
-    MapVersion, Mode, Mutation, NodeId, Receipt, Role, Sequence, SessionToken, StalenessBasis, Version, VersionedValue,
-    WriteOp, WriteOutcome,
+    ClientId, Condition, Epoch, Fsync, GroupId, IdempotencyKey, Increment, Index, InvalidInput, Level, LogPosition,
+    LoweredBy, MapVersion, Mode, Mutation, NodeId, Receipt, Role, Sequence, SessionToken, StalenessBasis, Version,
+    VersionedValue, WriteOp, WriteOutcome, append,
 };
 use std::time::Duration;
 
@@ -201,6 +201,7 @@ fn basis_to_wire(basis: StalenessBasis) -> v1::StalenessBasis {
         StalenessBasis::Quorum => v1::StalenessBasis::Quorum,
         StalenessBasis::Repair => v1::StalenessBasis::Repair,
         StalenessBasis::ReadLease => v1::StalenessBasis::ReadLease,
+        StalenessBasis::Mirror => v1::StalenessBasis::Mirror,
         StalenessBasis::None => v1::StalenessBasis::Unspecified,
     }
 }
@@ -214,6 +215,7 @@ fn basis_from_wire(wire: i32) -> StalenessBasis {
         Ok(v1::StalenessBasis::Quorum) => StalenessBasis::Quorum,
         Ok(v1::StalenessBasis::Repair) => StalenessBasis::Repair,
         Ok(v1::StalenessBasis::ReadLease) => StalenessBasis::ReadLease,
+        Ok(v1::StalenessBasis::Mirror) => StalenessBasis::Mirror,
         _ => StalenessBasis::None,
     }
 }
@@ -372,6 +374,9 @@ impl From<v1::Value> for VersionedValue {
 
 impl From<WriteOp> for v1::Write {
     fn from(op: WriteOp) -> Self {
+        let increment = |by, ttl, at_least, at_most| {
+            v1::write::Mutation::Increment(v1::write::Increment { by, ttl_ms: ttl_to_wire(ttl), at_least, at_most })
+        };
         let mutation = match op.mutation {
             Mutation::Put { value, ttl } => {
                 v1::write::Mutation::Put(v1::write::Put { value, ttl_ms: ttl_to_wire(ttl), ..Default::default() })
@@ -388,8 +393,10 @@ impl From<WriteOp> for v1::Write {
                 v1::write::Mutation::Put(v1::write::Put { value, keep_expiry: true, ..Default::default() })
             }
             Mutation::Delete => v1::write::Mutation::Delete(v1::write::Delete {}),
-            Mutation::Increment { by, ttl, at_least } => {
-                v1::write::Mutation::Increment(v1::write::Increment { by, ttl_ms: ttl_to_wire(ttl), at_least })
+            Mutation::Increment { by, ttl, at_least } => increment(by, ttl, at_least, None),
+            Mutation::IncrementUpTo { by, ttl, at_least, at_most } => increment(by, ttl, at_least, Some(at_most)),
+            Mutation::Append { value, ttl } => {
+                v1::write::Mutation::Append(v1::write::Append { value, ttl_ms: ttl_to_wire(ttl) })
             }
             Mutation::Renew { ttl } => v1::write::Mutation::Renew(v1::write::Renew { ttl_ms: millis(ttl) }),
         };
@@ -400,16 +407,25 @@ impl From<WriteOp> for v1::Write {
 impl TryFrom<v1::Write> for WriteOp {
     type Error = Malformed;
     fn try_from(wire: v1::Write) -> Result<Self, Malformed> {
+        let condition = condition(wire.condition);
         let mutation = match wire.mutation {
             Some(v1::write::Mutation::Put(put)) => mutation(put)?,
             Some(v1::write::Mutation::Delete(_)) => Mutation::Delete,
-            Some(v1::write::Mutation::Increment(v1::write::Increment { by, ttl_ms, at_least })) => {
-                Mutation::Increment { by, ttl: ttl(ttl_ms), at_least }
+            Some(v1::write::Mutation::Increment(v1::write::Increment { by, ttl_ms, at_least, at_most })) => {
+                Increment { by, ttl: ttl(ttl_ms), at_least, at_most }.into()
+            }
+            Some(v1::write::Mutation::Append(v1::write::Append { value, ttl_ms })) => {
+                if condition != Condition::None || !wire.context.is_empty() {
+                    return Err(Malformed(
+                        "an append has no condition and no context; nothing was written; omit them".into(),
+                    ));
+                }
+                Mutation::Append { value, ttl: ttl(ttl_ms) }
             }
             Some(v1::write::Mutation::Renew(renew)) => Mutation::Renew { ttl: Duration::from_millis(renew.ttl_ms) },
             None => return Err(Malformed::missing("write.mutation")),
         };
-        Ok(Self { key: wire.key, condition: condition(wire.condition), mutation, context: wire.context })
+        Ok(Self { key: wire.key, condition, mutation, context: wire.context })
     }
 }
 
@@ -437,16 +453,27 @@ pub fn mutation(put: v1::write::Put) -> Result<Mutation, Malformed> {
 impl From<WriteOutcome> for v1::WriteOutcome {
     fn from(outcome: WriteOutcome) -> Self {
         use v1::write_outcome::{self, Outcome};
+        let failed = |current: Option<Version>, expires_at_ms| {
+            let current_version = current.map(|version| version.0);
+            Outcome::ConditionFailed(write_outcome::ConditionFailed { current_version, expires_at_ms })
+        };
+        let incremented = |Version(version), value, expires_at_ms| {
+            Outcome::Incremented(write_outcome::Incremented { version, value, expires_at_ms })
+        };
         let outcome = match outcome {
             WriteOutcome::Applied { version, existed } => {
                 Outcome::Applied(write_outcome::Applied { version: version.0, existed })
             }
-            WriteOutcome::ConditionFailed { current } => Outcome::ConditionFailed(write_outcome::ConditionFailed {
-                current_version: current.map(|version| version.0),
-            }),
+            WriteOutcome::ConditionFailed { current } => failed(current, 0),
+            WriteOutcome::RefusedUntil { current, expires_at_ms } => failed(Some(current), expires_at_ms),
             WriteOutcome::Stored { context, siblings } => Outcome::Stored(write_outcome::Stored { context, siblings }),
-            WriteOutcome::Incremented { version, value } => {
-                Outcome::Incremented(write_outcome::Incremented { version: version.0, value })
+            WriteOutcome::Incremented { version, value } => incremented(version, value, 0),
+            WriteOutcome::IncrementedUntil { version, value, expires_at_ms } => {
+                incremented(version, value, expires_at_ms)
+            }
+            WriteOutcome::Appended { version, number } => {
+                let suffix = append::key_of(&[], number);
+                Outcome::Appended(write_outcome::Appended { version: version.0, number, suffix })
             }
             WriteOutcome::NotIncremented { overflow } => {
                 Outcome::NotIncremented(write_outcome::NotIncremented { overflow })
@@ -472,6 +499,7 @@ impl TryFrom<v1::WriteOutcome> for WriteOutcome {
             Some(Outcome::Incremented(counter)) => {
                 Ok(Self::Incremented { version: Version(counter.version), value: counter.value })
             }
+            Some(Outcome::Appended(row)) => Ok(Self::Appended { version: Version(row.version), number: row.number }),
             Some(Outcome::NotIncremented(cause)) => Ok(Self::NotIncremented { overflow: cause.overflow }),
             Some(Outcome::TooManySiblings(_)) => Ok(Self::TooManySiblings),
             None => Err(Malformed::missing("write_outcome.outcome")),

@@ -142,13 +142,17 @@ impl Keyspace {
     pub fn check_write(&self, op: &WriteOp, quorum: u32) -> Result<(), RequestError> {
         let options = &self.options;
         self.reject_if(crate::locks::needs_strict_mode(op) && !options.mode.is_strict(), Feature::Renewals)?;
+        if op.mutation.is_append() {
+            self.reject_if(!options.mode.is_ordered(), Feature::Appends)?;
+            crate::key::validate_append(&op.key, options.partitioning())?;
+        }
         if options.mode.is_ordered() {
             self.reject_if(!op.context.is_empty() && !op.is_restore(), Feature::CausalContexts)?;
             return self.reject_if(quorum != 0, Feature::Quorums);
         }
 
         // These features need an order of writes.
-        self.reject_if(op.condition != Condition::None || op.mutation.at_least().is_some(), Feature::Conditions)?;
+        self.reject_if(op.condition != Condition::None || op.mutation.is_bounded(), Feature::Conditions)?;
         self.reject_if(matches!(op.mutation, Mutation::Increment { ttl: Some(_), .. }), Feature::ExpiringCounters)?;
         self.reject_if(op.mutation.is_put_keeping_expiry(), Feature::KeptExpiries)?;
         options.check_quorum("write_quorum", quorum, options.write_quorum)?;

@@ -13,6 +13,7 @@ pub enum Decision {
         fingerprint: Fingerprint,
         /// The yes votes of all participants. A [`Resolution`] omits them once the home group has recorded them, and
         /// otherwise its recipient must keep them.
+        #[serde(with = "super::committed_parts")]
         parts: Vec<CommittedPart>,
     },
     /// Aborted.

@@ -147,10 +147,15 @@ impl KeyFilter {
         hashes_of(key, self.prefix_lengths.iter().copied())
     }
 
-    pub(super) fn matches(&self, key: &[u8]) -> bool {
+    /// Whether the filter has a selection with this hash.
+    #[must_use]
+    pub fn has(&self, hash: u32) -> bool {
         let (hashes, _) = self.hashes.as_chunks();
-        let is_listed = |hash| hashes.binary_search_by_key(&hash, |bytes| u32::from_be_bytes(*bytes)).is_ok();
-        self.hashes_of(key).any(is_listed)
+        hashes.binary_search_by_key(&hash, |bytes| u32::from_be_bytes(*bytes)).is_ok()
+    }
+
+    pub(super) fn matches(&self, key: &[u8]) -> bool {
+        self.hashes_of(key).any(|hash| self.has(hash))
     }
 }
 

@@ -56,34 +56,52 @@ fn a_read_is_whole_only_if_it_knew_the_last_transaction_of_each_group() {
         (Receipt { achieved: Level::Session, ..known.clone() }, false),
     ] {
         let read = read_with(&[other.clone(), idle.clone()]);
-        assert_eq!((read.is_whole(), read.is_whole_part()), (is_whole, is_whole), "{other:?}");
+        assert_eq!(read.is_whole(), is_whole, "{other:?}");
     }
 }
 
 #[test]
-fn a_single_response_is_whole_unless_it_has_an_intent_or_is_only_a_part() {
+fn a_single_group_is_whole_unless_it_has_an_intent() {
     let later = receipt(1, NoneInKeysAfter(Index(80)));
-    let mut read = read_with(std::slice::from_ref(&later));
-    assert!(read.is_whole() && !read.is_whole_part());
-    read.add(&later);
-    assert!(!read.is_whole(), "a transaction can lie between two pages of one group");
-
-    assert!(!read_with(&[receipt(1, Unresolved)]).is_whole());
-    assert!(!read_with(&[Receipt { achieved: Level::Eventual, ..later.clone() }]).is_whole());
-    let mut continued = read_with(&[]);
-    continued.continue_after_part();
-    continued.add(&later);
-    assert!(!continued.is_whole());
+    assert!(read_with(&[later.clone(), later.clone()]).is_whole());
+    assert_eq!(read_with(&[receipt(1, Unresolved)]).wholeness(), Wholeness::Busy);
+    assert_eq!(read_with(&[Receipt { achieved: Level::Eventual, ..later }]).wholeness(), Wholeness::Lowered);
 }
 
 #[test]
-fn a_continued_read_needs_no_position_until_the_first_transaction() {
-    let mut read = read_with(&[]);
-    read.continue_after_part();
+fn a_group_must_respond_at_one_position_even_without_transactions() {
+    let first = receipt(1, NoneInGroupAfter(Index::ZERO));
+    let second = Receipt { index: Index(91), ..first.clone() };
+    assert_eq!(read_with(&[first, second]).wholeness(), Wholeness::Raced);
+}
+
+#[test]
+fn pins_are_whole_only_without_intents_and_later_transactions() {
+    for (lasts, expected) in [
+        ([NoneInKeysAfter(Index(70)), NoneInKeysAfter(Index::ZERO)], Wholeness::Whole),
+        ([NoneInKeysAfter(Index(71)), NoneInKeysAfter(Index::ZERO)], Wholeness::Raced),
+        ([NoneInKeysAfter(Index(70)), Unresolved], Wholeness::Raced),
+        ([Unresolved, Unresolved], Wholeness::Busy),
+    ] {
+        let mut read = read_with(&[]);
+        for (group, last_transaction) in (1..).zip(lasts) {
+            read.add_pin(
+                GroupId(group),
+                &PinnedGroup { position: LogPosition::new(2, 90), slots: None, last_transaction },
+            );
+        }
+        assert_eq!(read.wholeness(), expected, "{lasts:?}");
+    }
+}
+
+#[test]
+fn a_read_of_the_previous_release_goes_on_until_the_first_transaction() {
+    let mut read = WholeRead::continue_at_begin(AppliedPositions::new());
     read.add(&receipt(3, NoneInGroupAfter(Index(88))));
-    assert!(read.is_whole_part() && !read.has_transactions());
+    read.add(&Receipt { index: Index(95), ..receipt(3, NoneInGroupAfter(Index(88))) });
+    assert!(read.is_whole());
     read.add(&receipt(3, NoneInKeysAfter(Index(89))));
-    assert!(!read.is_whole_part() && read.has_transactions());
+    assert!(!read.is_whole());
 }
 
 #[test]
@@ -95,7 +113,7 @@ fn a_local_read_proves_only_that_its_last_transaction_is_applied() {
 
 #[test]
 fn a_moment_survives_its_encoding_and_other_bytes_are_invalid() {
-    let moment = read_with(&[]).moment();
+    let moment = ReadMoment::Begin([(GroupId(1), LogPosition::new(2, 70))].into());
     assert_eq!(ReadMoment::decode(&moment.encode()), Ok(moment));
     assert_eq!(ReadMoment::decode(b"another form").unwrap_err().code(), "INVALID");
 }
@@ -108,4 +126,6 @@ fn the_planted_bugs_of_the_rule_are_found() {
         let test = a_read_is_whole_only_if_it_knew_the_last_transaction_of_each_group;
         assert!(std::panic::catch_unwind(test).is_err(), "{bug}");
     }
+    let _active = crate::planted::activate("ContinuedReadIgnoresTransactions");
+    assert!(std::panic::catch_unwind(a_read_of_the_previous_release_goes_on_until_the_first_transaction).is_err());
 }

@@ -165,15 +165,20 @@ impl Plan {
 
     /// Returns whether the plan increments a counter.
     pub(crate) fn has_increments(&self) -> bool {
-        let mut writes = self.parts.iter().flat_map(|planned| &planned.part.writes);
-        writes.any(|write| matches!(write.mutation, Mutation::Increment { .. }))
+        self.mutations().any(Mutation::is_increment)
+    }
+
+    fn mutations(&self) -> impl Iterator<Item = &Mutation> {
+        self.parts.iter().flat_map(|planned| &planned.part.writes).map(|write| &write.mutation)
     }
 
     /// Returns whether all participants may prepare at once. An increment can wait for older transactions, which would
-    /// deadlock if the home group held locks meanwhile. An internal attempt also needs the home group's last vote.
+    /// deadlock if the home group held locks meanwhile. An internal attempt and an append also need the home
+    /// group's last vote.
     #[must_use]
     pub fn allows_parallel(&self) -> bool {
-        self.shape() == Shape::Spanning && self.parts.len() <= PrepareRequest::PARALLEL_MAX && !self.has_increments()
+        let needs_last_vote = self.has_increments() || self.mutations().any(Mutation::is_append);
+        self.shape() == Shape::Spanning && self.parts.len() <= PrepareRequest::PARALLEL_MAX && !needs_last_vote
     }
 
     pub(crate) fn key(&self) -> TransactionKey {

@@ -13,7 +13,7 @@ mod tests;
 use super::key::KEYS_MAX;
 use super::{CONTENDED_MAX, HashedKey, KeyQueues, RESERVATION_MAX, Ticket, Writer};
 use crate::contract::{Plan, Reply, RequestId, Schedule, Shape};
-use fulcrum_types::{AbortCause, Direction, GroupId, Mono, Mutation, RequestError};
+use fulcrum_types::{AbortCause, Direction, GroupId, Mono, RequestError};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -61,10 +61,11 @@ impl QueuedCommit {
                     ranges.extend([Direction::Forward, Direction::Reverse].map(key));
                 }
             }
-            for write in &planned.part.writes {
+            // Appends do not compete for their prefix.
+            for write in planned.part.writes.iter().filter(|write| !write.mutation.is_append()) {
                 let key = HashedKey::new(planned.participant, &write.key);
                 commit.written.push(key);
-                if may_wait && matches!(write.mutation, Mutation::Increment { .. }) {
+                if may_wait && write.mutation.is_increment() {
                     commit.counters.insert(key, planned.participant != plan.home);
                 }
             }

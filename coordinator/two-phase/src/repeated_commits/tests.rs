@@ -3,7 +3,7 @@
 use super::*;
 use fulcrum_cluster::{ClusterId, KeyspaceOptions, NodeInfo};
 use fulcrum_placement::AddKeyspace;
-use fulcrum_types::{Mode, NodeId, ReadCheck};
+use fulcrum_types::{Mode, Mutation, NodeId, ReadCheck};
 
 const RECREATED_MS: u64 = 10_000;
 

@@ -3,6 +3,7 @@
 mod golden;
 mod many_groups;
 mod model_check;
+mod moment;
 mod script;
 mod world;
 

@@ -11,7 +11,7 @@ use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_os::entropy::random_u64;
 use fulcrum_server::telemetry::{current_trace, with_trace};
 use fulcrum_two_phase::cut::CutError;
-use fulcrum_types::{Cut, CutId, CutPause, CutRetention, KeyspaceId, Participant};
+use fulcrum_types::{Cut, CutId, CutPause, CutRetention, CutScope, KeyspaceId, Participant};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -119,7 +119,7 @@ impl BackupService {
         // Each further attempt has one keyspace less.
         loop {
             let pause = CutPause { retention: retention(request), ..CutPause::of_backup(id, CUT_PAUSE_MAX) };
-            match cutter.cut(map.clone(), |map| groups_of(map, &keyspaces), Vec::new(), pause).await {
+            match cutter.cut(map.clone(), |map| groups_of(map, &keyspaces), Vec::new(), pause, CutScope::ALL).await {
                 Err(CutFailure::Attempt(CutError::Rejected { at, .. } | CutError::Lapsed { at }))
                     if may_omit(at) && keyspaces.remove(&at.keyspace) => {}
                 ended => return ended,

@@ -11,8 +11,7 @@ use fulcrum_placement::{SplitProposal, SplitReason};
 use fulcrum_server::audit::AuditConfig;
 use fulcrum_types::{
     Answer, Answered, CutAnswer, CutOperation, CutStep, CutTransaction, CutVerdict, Epoch, Fingerprint, Index, Level,
-    Mode, NodeId, Operation, PausedGroup, Receipt, Role, SnapshotToken, StalenessBasis, TransactionId, Version,
-    VersionedValue,
+    Mode, NodeId, Operation, PausedGroup, Receipt, Role, StalenessBasis, TransactionId, Version, VersionedValue,
 };
 use futures::StreamExt;
 use std::sync::Mutex;
@@ -388,15 +387,11 @@ async fn waiting_readers_share_a_cut_and_a_later_one_gets_the_next() {
     let snapshots = crate::cuts::Snapshots::new(service.cutter());
     let begin = async |after_ms| {
         tokio::time::sleep(Duration::from_millis(after_ms)).await;
-        let begun = snapshots
-            .begin(
-                &Caller::anyone(),
-                &v1::BeginSnapshotRequest { keyspaces: vec!["orders".into()], keep_history: false },
-                Instant::now() + READ_TIMEOUT,
-            )
-            .await
-            .unwrap();
-        SnapshotToken::decode(&begun.snapshot).unwrap().id
+        let keyspaces = snapshots.find_keyspaces(&["orders".into()]).unwrap();
+        let (scope, retention) = (fulcrum_types::CutScope::ALL, fulcrum_types::CutRetention::State);
+        let wanted =
+            crate::cuts::Wanted { keyspaces, slots: fulcrum_types::SlotSet::ALL, scope, retention, token_id: 0 };
+        snapshots.enqueue(&wanted).unwrap().await.unwrap().unwrap().token.id
     };
 
     // The probe takes the first 50 ms, and the pause the next 50.

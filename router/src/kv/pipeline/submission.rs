@@ -16,7 +16,7 @@ use crate::dispatch::key_issuer::IdempotencyKeyGuard;
 use crate::dispatch::{RoutedRequest, find_keyspace};
 use crate::kv::counting::{CallCounter, CallKind, Counted};
 use crate::kv::scan::ScanCall;
-use crate::kv::{batch, locks, snapshot_gets};
+use crate::kv::{batch, locks};
 use fulcrum_api::trace::Span;
 use fulcrum_api::wire::kv::SingleKeyWrite;
 use fulcrum_api::wire::shard::Reply;
@@ -76,6 +76,7 @@ impl<'a> Submission<'a> {
             Op::Put(put) => self.add_write(call, put.try_into()?, until)?,
             Op::Delete(delete) => self.add_write(call, delete.try_into()?, until)?,
             Op::Increment(increment) => self.add_write(call, increment.try_into()?, until)?,
+            Op::Append(append) => self.add_write(call, append.try_into()?, until)?,
             Op::WriteLock(write) => {
                 self.add_write(call, locks::decode_write(&self.pipeline.dispatch, self.view, write)?, until)?
             }
@@ -115,6 +116,7 @@ impl<'a> Submission<'a> {
 
     fn add_write(&mut self, call: PipelinedCall, write: SingleKeyWrite, until: Instant) -> Result<(), RequestError> {
         let keyspace = find_keyspace(self.view, &write.keyspace)?;
+        write.op.mutation.check_version(self.view.map.cluster_version)?;
         if write.check(keyspace).is_err() {
             // `Dispatch` rejects and counts the write, without an effect on other operations.
             self.send_request(call, RoutedRequest::decoded_write(keyspace, write, until), Span::none(), ());
@@ -214,6 +216,7 @@ impl<'a> Submission<'a> {
             Op::Put(put) => RoutedRequest::single_write(self.view, put, until),
             Op::Delete(delete) => RoutedRequest::single_write(self.view, delete, until),
             Op::Increment(increment) => RoutedRequest::single_write(self.view, increment, until),
+            Op::Append(append) => RoutedRequest::single_write(self.view, append, until),
             Op::WriteLock(write) => locks::route_write(&self.pipeline.dispatch, self.view, write, until),
             Op::BatchGet(request) => return self.spawn_batch_get(call, request, until, span),
             Op::BatchWrite(request) => return self.spawn_batch_write(call, request, until, span),
@@ -246,7 +249,7 @@ impl<'a> Submission<'a> {
         let dispatch = self.pipeline.dispatch.clone();
         let trace = span.context();
         let responder = Responder::new(self.pipeline, call, &request, span);
-        responder.spawn(async move { snapshot_gets::get(&dispatch, request, until, trace).await.map(Answer::Get) });
+        responder.spawn(async move { batch::get_at_snapshot(&dispatch, request, until, trace).await.map(Answer::Get) });
     }
 
     /// The batch has its own account, because it keeps the values of some groups while it waits for others.
@@ -360,6 +363,7 @@ fn required_map_version(op: &Op) -> MapVersion {
         Op::Put(put) => session_map_version(put.session.as_ref()),
         Op::Delete(delete) => session_map_version(delete.session.as_ref()),
         Op::Increment(increment) => session_map_version(increment.session.as_ref()),
+        Op::Append(append) => session_map_version(append.session.as_ref()),
         Op::WriteLock(write) => session_map_version(write.session.as_ref()),
         Op::BatchGet(batch) => read_map_version(batch.options.as_ref()),
         Op::BatchWrite(batch) => session_map_version(batch.session.as_ref()),

@@ -17,7 +17,7 @@ async fn pipeline() -> Arc<Pipeline> {
     let store = ClusterStore::open(Arc::new(metadata), id).await.unwrap();
     let groups = Arc::new(StreamedGroupClient::new(dispatch.table.clone(), dispatch.backends.clone()));
     let snapshots = Snapshots::new(Cutter { groups, table: dispatch.table.clone(), store });
-    Pipeline::new(Reads { dispatch, snapshots }, Duration::from_secs(5), Caller::anyone())
+    Pipeline::new(Reads { dispatch, snapshots, token_id: 0 }, Duration::from_secs(5), Caller::anyone())
 }
 
 /// Returns a get whose session requires a map version that never arrives. The get has the longest deadline that can be

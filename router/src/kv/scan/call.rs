@@ -1,27 +1,21 @@
 //! Serves one call of a client's scan. At `linearizable`, it chooses the moment that all pages show.
 //!
-//! A stream cannot take back rows, so the choice precedes the first page:
-//!
-//! | after the rows that the scan holds back | moment |
-//! | --- | --- |
-//! | the scan has ended, and is whole | its begin |
-//! | it has ended, and is not whole | that of a repetition, or of a cut |
-//! | it goes on, and no group has had a transaction | its begin. Each later page must prove that again |
-//! | it goes on, and a group has had one | that of a cut |
-//!
-//! The resume token carries the moment, except after the last page: a further page of a list is a read of its own.
+//! A stream cannot take back rows, so the choice precedes the first page. A scan that goes on after that page reads a
+//! snapshot. The resume token carries it, except after the last page: a further page of a list is a read of its own.
 
 use super::{Scan, resume_token};
-use crate::cuts::{Farewell, Reader};
+use crate::cuts::{Farewell, Reader, Wanted};
 use crate::kv::counting::CallCounter;
-use crate::kv::whole::{Claim, Escalation, Reads, explain_lost_cut, overtaken};
+use crate::kv::whole::{Claim, Parts, Reads, explain_lost_cut, overtaken};
 use bytes::Bytes;
 use fulcrum_api::task;
 use fulcrum_api::trace::Span;
 use fulcrum_api::wire::{status, v1};
+use fulcrum_server::pools::Account;
 use fulcrum_server::telemetry::SpanAttributes;
+use fulcrum_two_phase::moment::MomentInput;
 use fulcrum_types::cut::READ_KEEP_EVERY;
-use fulcrum_types::{MapVersion, ReadMoment, RequestError, SlotSet, TraceContext, WholeRead};
+use fulcrum_types::{CutScope, KeyRange, MapVersion, ReadMoment, RequestError, TraceContext, WholeRead};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
@@ -36,9 +30,9 @@ enum Stage {
     Choosing,
     /// The request names it.
     Resuming(ReadMoment),
-    /// The begin of the scan. It holds the encoded moment.
+    /// The begin of the scan, which a router of 0.2.0 has chosen. It holds the encoded moment.
     AtBegin(Bytes),
-    /// A cut of the router.
+    /// A snapshot of the scan's own.
     AtCut(Reader, Bytes),
     /// The scan has fallen back to a weaker level. Its tokens have an empty moment, so that no later page claims more.
     Lowered(Claim),
@@ -111,9 +105,10 @@ impl ScanCall {
             };
             match room {
                 Ok(room) => room.send(Ok(page)),
-                // A client resumes a stream that has reached its deadline. The span records the cancellation when it is
-                // dropped.
+                // A client resumes a stream that has reached its deadline, or whose connection the router has evicted.
+                // The span records the cancellation when it is dropped.
                 Err(_) if page_time.is_none() && Instant::now() >= until => return,
+                Err(_) if Account::current().is_evicted() => return,
                 Err(_) => return self.leave_cut(),
             }
         }
@@ -125,21 +120,26 @@ impl ScanCall {
         until: Instant,
         trace: Option<TraceContext>,
     ) -> Result<v1::ScanPage, RequestError> {
+        let is_first_of_call = matches!(self.stage, Stage::Choosing | Stage::Resuming(_));
         let (mut page, claim) = if matches!(self.stage, Stage::Choosing) {
-            let first = self.first_page(until, trace).await;
-            self.reads.count(&self.scan.keyspace, first.as_ref().map(|(_, claim)| *claim));
-            first?
+            self.first_page(until, trace).await?
         } else {
             self.later_page(until, trace).await?
         };
         claim.apply(&mut page.receipts);
 
+        if let Stage::AtCut(reader, _) = &mut self.stage {
+            if !self.scan.merge.is_finished() {
+                reader.farewell = None;
+            }
+            // Unless it is released at once, the client can keep and end the snapshot.
+            if is_first_of_call && reader.farewell.is_none() {
+                page.snapshot = reader.handle();
+            }
+        }
         if self.scan.merge.is_finished() {
             self.leave_cut();
             return Ok(page);
-        }
-        if let Stage::AtCut(reader, _) = &mut self.stage {
-            reader.farewell = None;
         }
         let moment = match &self.stage {
             Stage::AtBegin(moment) | Stage::AtCut(_, moment) => &moment[..],
@@ -156,46 +156,14 @@ impl ScanCall {
         until: Instant,
         trace: Option<TraceContext>,
     ) -> Result<(v1::ScanPage, Claim), RequestError> {
+        let (keyspace, fallback) = (self.scan.keyspace.clone(), self.scan.consistency.fallback.clone());
         let reads = self.reads.clone();
-        let mut escalation = Escalation::new(&reads, self.scan.keyspace.id, &self.scan.consistency, until);
-        loop {
-            self.scan.proof = Some(reads.dispatch.positions.begin_read(self.scan.groups().into_iter()));
-            let page = self.scan.next_page(until, trace).await?;
-            let is_part = !self.scan.merge.is_finished();
-            let proof = self.scan.proof.take().expect("only this function takes the proof");
-
-            let claim = Claim::Whole { repeats: escalation.repeats };
-            if proof.is_lowered() {
-                self.stage = Stage::Lowered(Claim::Torn);
-                return Ok((page, Claim::Torn));
-            } else if !is_part && proof.is_whole() {
-                return Ok((page, claim));
-            }
-            let needs_cut = is_part && proof.has_transactions();
-            if is_part && proof.is_whole_part() && (!needs_cut || escalation.has_waited_enough()) {
-                self.continue_at_begin(proof);
-                return Ok((page, claim));
-            }
-
-            let slots = self.scan.slots();
-            let cut = match Box::pin(escalation.next(slots, needs_cut)).await {
-                Ok(cut) => cut,
-                Err(error) => {
-                    let claim = Claim::lowered_or(&self.scan.consistency, error)?;
-                    self.stage = Stage::Lowered(claim);
-                    return Ok((page, claim));
-                }
-            };
-            drop(page);
-            if let Some(reader) = cut {
-                self.read_cut(reader, slots);
-                if let Some(page) = escalation.unless_lost(self.scan.next_page(until, trace).await)? {
-                    return Ok((page, Claim::Cut { repeats: escalation.repeats }));
-                }
-                self.stage = Stage::Choosing;
-            }
-            self.scan.restart(None);
+        let mut first = FirstPage { call: self, until, trace };
+        let (page, claim) = reads.first_part(&mut first, &keyspace, fallback.as_deref(), until).await?;
+        if matches!(claim, Claim::Torn | Claim::Lowered(_)) {
+            self.stage = Stage::Lowered(claim);
         }
+        Ok((page, claim))
     }
 
     /// Returns a page of a scan that has its moment.
@@ -212,14 +180,13 @@ impl ScanCall {
         let claim = match &self.stage {
             Stage::Fixed(claim) | Stage::Lowered(claim) => *claim,
             Stage::AtCut(..) => return Ok((page.map_err(explain_lost_cut)?, Claim::Cut { repeats: 0 })),
-            _ if page.is_err() || self.scan.proof.as_ref().is_some_and(WholeRead::is_whole_part) => {
+            _ if page.is_err() || self.scan.proof.as_ref().is_some_and(WholeRead::is_whole) => {
                 Claim::Whole { repeats: 0 }
             }
             _ => {
-                let claim = Claim::lowered_or(&self.scan.consistency, overtaken());
-                self.reads.count(&self.scan.keyspace, claim.as_ref().copied());
-                self.stage = Stage::Lowered(claim.clone()?);
-                claim?
+                let claim = Claim::lowered_or(self.scan.consistency.fallback.as_deref(), overtaken())?;
+                self.stage = Stage::Lowered(claim);
+                claim
             }
         };
         Ok((page?, claim))
@@ -227,31 +194,31 @@ impl ScanCall {
 
     /// Continues at the moment of an earlier call.
     async fn resume(&mut self, moment: ReadMoment, until: Instant) -> Result<(), RequestError> {
-        match moment {
-            ReadMoment::Begin(applied) => self.continue_at_begin(WholeRead::begin(applied)),
-            ReadMoment::Cut { slots, snapshot } if self.scan.slots().is_subset(&slots) => {
-                let reader = self.reads.resume(self.scan.keyspace.id, &snapshot, until).await?;
-                self.read_cut(reader, *slots);
-                self.keep_cut();
+        let encoded = moment.encode();
+        let (slots, snapshot, range) = match moment {
+            ReadMoment::Begin(applied) => {
+                self.scan.proof = Some(WholeRead::continue_at_begin(applied));
+                self.stage = Stage::AtBegin(encoded);
+                return Ok(());
             }
-            ReadMoment::Cut { .. } => {
-                let reason = "the resume token belongs to a scan of another range; start the scan again".into();
-                return Err(RequestError::Invalid { reason });
-            }
+            ReadMoment::Cut { slots, snapshot } => (slots, snapshot, KeyRange::default()),
+            ReadMoment::CutOfRange { slots, snapshot, range } => (slots, snapshot, range),
+        };
+
+        let is_within = self.scan.range.is_empty() || self.scan.range.clone().intersect(range) == self.scan.range;
+        if !is_within || !self.scan.slots().is_subset(&slots) {
+            let reason = "the resume token belongs to a scan of another range; start the scan again".into();
+            return Err(RequestError::Invalid { reason });
         }
+        let reader = self.reads.resume(self.scan.keyspace.id, &snapshot, until).await?;
+        self.read_cut(reader, encoded);
+        self.keep_cut();
         Ok(())
     }
 
-    fn continue_at_begin(&mut self, mut proof: WholeRead) {
-        proof.continue_after_part();
-        self.stage = Stage::AtBegin(proof.moment().encode());
-        self.scan.proof = Some(proof);
-    }
-
-    fn read_cut(&mut self, reader: Reader, slots: SlotSet) {
+    fn read_cut(&mut self, reader: Reader, moment: Bytes) {
         self.scan.restart(Some(reader.token.clone()));
-        let moment = ReadMoment::Cut { slots: Box::new(slots), snapshot: reader.token.encode() };
-        self.stage = Stage::AtCut(reader, moment.encode());
+        self.stage = Stage::AtCut(reader, moment);
     }
 
     /// Renews the cut at all replicas, because a read renews only one pin.
@@ -266,6 +233,37 @@ impl ScanCall {
         if let Stage::AtCut(reader, _) = &mut self.stage {
             reader.farewell = reader.farewell.or(Some(Farewell::Leave));
         }
+    }
+}
+
+/// The search for the moment of a scan.
+struct FirstPage<'a> {
+    call: &'a mut ScanCall,
+    until: Instant,
+    trace: Option<TraceContext>,
+}
+
+impl Parts for FirstPage<'_> {
+    type Part = v1::ScanPage;
+
+    async fn read_round(&mut self) -> Result<(v1::ScanPage, MomentInput), RequestError> {
+        self.call.stage = Stage::Choosing;
+        self.call.scan.attempt_one_part(self.until, self.trace).await
+    }
+
+    fn wanted(&self) -> Wanted {
+        let scan = &self.call.scan;
+        self.call.reads.wanted(scan.keyspace.id, scan.slots(), CutScope::around(&scan.range))
+    }
+
+    async fn read_snapshot(&mut self, reader: Reader, wanted: Wanted) -> Result<v1::ScanPage, RequestError> {
+        let (slots, snapshot) = (Box::new(wanted.slots), reader.token.encode());
+        let moment = match wanted.scope {
+            CutScope::Range(range) if range != KeyRange::default() => ReadMoment::CutOfRange { slots, snapshot, range },
+            _ => ReadMoment::Cut { slots, snapshot },
+        };
+        self.call.read_cut(reader, moment.encode());
+        self.call.scan.next_page(self.until, self.trace).await
     }
 }
 

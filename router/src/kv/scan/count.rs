@@ -5,7 +5,8 @@
 
 mod runs;
 
-use super::merge::{READ_BYTES, ROUND_ROWS};
+use super::merge::READ_BYTES;
+use super::one_part::Attempt;
 use super::{PageContent, Scan, ScanRound};
 use crate::dispatch::RoutedRequest;
 use crate::replies::unexpected_answer;
@@ -28,8 +29,11 @@ const LEADERLESS_READ_KEYS: usize = 1_024;
 impl Scan {
     /// Whether the groups count the rest of the range. Only the merge can find the key at which a limit is reached.
     pub(super) fn lets_groups_count(&self) -> bool {
-        if self.content != PageContent::Count || self.limit != u64::MAX || self.assigned_map.is_none() {
+        if self.content != PageContent::Count || self.limit != u64::MAX {
             return false;
+        }
+        if self.assigned_map.is_none() {
+            return self.attempt == Some(Attempt::OneRound);
         }
         self.limit - self.merge.rows_left() >= MERGED_KEYS_PER_GROUP * self.merge.owners().count() as u64
     }
@@ -43,18 +47,17 @@ impl Scan {
             let round = self.begin_round(until, trace).await?;
             self.read_counts(&round, &mut runs).await?;
 
-            // The caller reads a torn first page again. Like a long scan, a long count then goes straight to a cut.
-            let is_torn = self.proof.as_ref().is_some_and(|proof| !proof.is_continued() && !proof.is_whole_part());
-            if is_torn && runs.keys() >= ROUND_ROWS {
-                return Ok(0);
-            }
-
             if Instant::now() >= closes_at {
                 runs.close();
             }
             if runs.is_complete() {
                 self.merge.skip_to(runs.end());
                 return Ok(runs.keys());
+            }
+            // Further rounds would read the groups at other positions.
+            if let Some(attempt) = &mut self.attempt {
+                *attempt = Attempt::Failed;
+                return Ok(0);
             }
         }
     }

@@ -29,7 +29,7 @@ use std::collections::{BinaryHeap, VecDeque};
 /// half of it.
 const BUFFER_BYTES: usize = 12 * 1024 * 1024;
 /// One round expects at most this many rows. A decoded row needs about 200 bytes, however small it is.
-pub(super) const ROUND_ROWS: u64 = 12_000;
+const ROUND_ROWS: u64 = 12_000;
 /// Limits of one read.
 const READ_ROWS: u64 = 512;
 pub(super) const READ_BYTES: usize = 1024 * 1024;
@@ -108,9 +108,9 @@ impl Page {
         self.is_full || self.rows.len() >= PAGE_ROWS || self.bytes >= PAGE_BYTES / 3
     }
 
-    /// Whether the page has as many rows as a scan reads ahead.
-    pub(super) fn is_large(&self) -> bool {
-        self.is_full || self.rows.len() as u64 >= ROUND_ROWS
+    /// Whether the next row did not fit.
+    pub(super) fn is_full(&self) -> bool {
+        self.is_full
     }
 }
 
@@ -184,12 +184,29 @@ pub(super) struct Merge {
     frontier_group: GroupId,
     /// For how many further rounds that group has stayed there. Each of them doubles the size of its reads.
     doublings: u32,
+    /// The least limit of a group's first read.
+    first_rows: u64,
 }
 
 impl Merge {
     pub(super) fn new(range: &KeyRange, direction: Direction, limit: u64) -> Self {
         let position = if direction == Direction::Forward { range.start.clone() } else { range.end.clone() };
         Self { direction, position, rows_left: limit, ..Self::default() }
+    }
+
+    /// Makes the first round likely to reach the limit, if the keys spread by hash.
+    pub(super) fn aim_at_limit(&mut self, groups: u64) {
+        self.first_rows = share_with_margin(self.rows_left, groups);
+    }
+
+    /// Makes the first round as large as a round may be.
+    pub(super) fn read_most(&mut self, groups: u64) {
+        self.first_rows = READ_ROWS.min(ROUND_ROWS / groups);
+    }
+
+    /// Whether the scan has read enough rows for a page, although it cannot return all of them yet.
+    pub(super) fn has_read_a_page(&self) -> bool {
+        self.rows_returned as usize + self.buffers.iter().map(|buffer| buffer.rows.len()).sum::<usize>() >= PAGE_ROWS
     }
 
     /// Sets the groups and their slots. A group whose slots have changed starts again at the position, so that each key
@@ -270,6 +287,7 @@ impl Merge {
         let at_first = PAGE_ROWS.max(FIRST_ROWS_PER_GROUP * open.len());
         let wanted = self.rows_left.min((2 * self.rows_returned).max(at_first as u64).min(ROUND_ROWS));
         let rows = self.rows_per_read(wanted, open.len() as u64);
+        let first_rows = rows.max(self.first_rows);
         let bytes = (BUFFER_BYTES / 2 / self.buffers.len()).min(READ_BYTES);
         let free = BUFFER_BYTES.saturating_sub(self.buffered_bytes());
         let large_bytes = bytes.max(self.large_row_bytes + self.large_row_bytes / 4);
@@ -286,9 +304,9 @@ impl Merge {
             let may_read_ahead = is_low && has_room && ahead_bytes > buffer.exceeded_limit;
             let (limit, max_bytes) = if !buffer.was_read && wanted < open.len() as u64 {
                 // Only some groups will contribute a row, so learn only the keys of large rows.
-                (rows, bytes.min(rows as usize * PEEK_BYTES))
+                (first_rows, bytes.min(first_rows as usize * PEEK_BYTES))
             } else if !buffer.was_read {
-                (rows, bytes)
+                (first_rows, bytes)
             } else if group == self.frontier_group {
                 (rows << self.doublings, (bytes << self.doublings).min(free.max(bytes)).min(READ_BYTES))
             } else if may_read_ahead && last_needed.is_none_or(|key| !self.direction.has_covered(from, key)) {
@@ -316,7 +334,7 @@ impl Merge {
         // Keys spread by hash, so a group's real share deviates by about its square root. Reading one such deviation
         // more saves most further rounds. A short scan adds two, because a second round would double its duration.
         if self.rows_returned == 0 && self.rows_left < PAGE_ROWS as u64 {
-            return (wanted + (4 * wanted * groups).isqrt()).div_ceil(groups).min(READ_ROWS);
+            return share_with_margin(wanted, groups);
         }
         let share = wanted.div_ceil(groups);
         (share + share.saturating_sub(1).isqrt()).min(READ_ROWS)
@@ -390,6 +408,11 @@ impl Merge {
             self.position = position;
         }
     }
+}
+
+/// Returns a group's share of the wanted rows, and two standard deviations more.
+fn share_with_margin(wanted: u64, groups: u64) -> u64 {
+    (wanted + (4 * wanted * groups).isqrt()).div_ceil(groups).min(READ_ROWS)
 }
 
 /// Returns the buffered rows in the direction of the scan, each with the index of its buffer.

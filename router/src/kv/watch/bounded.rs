@@ -23,7 +23,7 @@ use fulcrum_cluster::Keyspace;
 use fulcrum_server::listener::StreamEnd;
 use fulcrum_types::{
     ChangeKind, Cursor, GroupCut, GroupId, Index, LogPosition, RequestError, Selection, SnapshotToken, Split,
-    TransactionId, Version,
+    TransactionId, Version, VersionedValue,
 };
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::collections::BTreeSet;
@@ -93,6 +93,46 @@ impl WatchEnd {
         Ok(Self { snapshot, includes_renewals })
     }
 
+    /// An end on the way of a watch, which continues afterwards. No position may precede the watch's cursor.
+    pub(super) fn at(snapshot: SnapshotToken) -> Self {
+        Self { snapshot, includes_renewals: false }
+    }
+
+    /// Follows each group through its pause. Returns false if the end has the child of a split that is not settled.
+    pub(super) async fn reach<'a>(&'a self, watch: &'a Watch) -> Result<bool, RequestError> {
+        let groups = watch.output.token().groups.keys().copied().collect();
+        let step = |mut group: BoundedGroup<'a>| async move { Ok(group.reach_pause().await?.unwrap_or_default()) };
+        self.run_groups(watch, groups, step).await?;
+        Ok(watch.output.token().groups.len() == self.snapshot.groups.len())
+    }
+
+    /// Sends the late changes of a watch that has reached the pauses. The caller must then send the whole token.
+    pub(super) async fn send_late_changes(&self, watch: &Watch) -> Result<(), RequestError> {
+        let groups = self.snapshot.groups.keys().copied().collect();
+        self.run_groups(watch, groups, BoundedGroup::pass_late_changes).await
+    }
+
+    /// Runs a step in each of the `waiting` groups, and in the groups that a step returns.
+    async fn run_groups<'a, F: Future<Output = Result<Vec<GroupId>, RequestError>>>(
+        &'a self,
+        watch: &'a Watch,
+        mut waiting: Vec<GroupId>,
+        step: fn(BoundedGroup<'a>) -> F,
+    ) -> Result<(), RequestError> {
+        let mut running = FuturesUnordered::new();
+        loop {
+            while running.len() < GROUPS_AT_ONCE
+                && let Some(group) = waiting.pop()
+            {
+                let cut = self.snapshot.groups.get(&group).ok_or_else(starts_too_late)?;
+                let watcher = GroupWatcher::new(watch, group);
+                running.push(step(BoundedGroup { watcher, end: self, cut, reported: Vec::new() }));
+            }
+            let Some(next) = running.next().await else { return Ok(()) };
+            waiting.extend(next?);
+        }
+    }
+
     /// Sends all messages of the watch. Returns `None` unless its stream must end earlier.
     pub(super) async fn follow(&self, watch: &Watch) -> Result<Option<StreamEnd>, RequestError> {
         tokio::select! {
@@ -102,18 +142,8 @@ impl WatchEnd {
     }
 
     async fn send_all(&self, watch: &Watch) -> Result<(), RequestError> {
-        let mut waiting = watch.send_token().await;
-        let mut running = FuturesUnordered::new();
-        loop {
-            while running.len() < GROUPS_AT_ONCE
-                && let Some(group) = waiting.pop()
-            {
-                let cut = self.snapshot.groups.get(&group).ok_or_else(starts_too_late)?;
-                running.push(BoundedGroup { watcher: GroupWatcher::new(watch, group), end: self, cut }.follow());
-            }
-            let Some(next) = running.next().await else { break };
-            waiting.extend(next?);
-        }
+        let groups = watch.send_token().await;
+        self.run_groups(watch, groups, BoundedGroup::follow).await?;
 
         let reached = watch.output.token().clone();
         let memory = watch.reserve_response(reached.groups.len() * TOKEN_GROUP_BYTES).await?;
@@ -132,11 +162,38 @@ struct BoundedGroup<'a> {
     watcher: GroupWatcher<'a>,
     end: &'a WatchEnd,
     cut: &'a GroupCut,
+    /// The committed intents whose late changes the client has.
+    reported: Vec<Version>,
 }
 
 impl BoundedGroup<'_> {
     /// Ends at the cut or at a split. Returns the groups in which the watch continues.
     async fn follow(mut self) -> Result<Vec<GroupId>, RequestError> {
+        if let Some(groups) = self.reach_pause().await? {
+            return Ok(groups);
+        }
+
+        let splits = self.search_after_pause().await?;
+        self.watcher.watch.lag.end(Some(self.watcher.group));
+        if splits.is_empty() {
+            return Ok(Vec::new());
+        }
+        Ok(self.watcher.watch.update_token(|token| self.add_children(token, &splits)).await)
+    }
+
+    /// Sends the late changes, and lets the router's copy of the token continue after the pause without them.
+    async fn pass_late_changes(mut self) -> Result<Vec<GroupId>, RequestError> {
+        let group = self.watcher.group;
+        self.search_after_pause().await?;
+
+        let token = &mut self.watcher.watch.output.token();
+        token.groups.entry(group).and_modify(|position| position.cursor = Cursor::behind(self.cut.position));
+        token.included.extend(self.reported.iter().map(|version| (group, *version)));
+        Ok(Vec::new())
+    }
+
+    /// Sends the changes through the pause. If it ends at a split, returns the groups in which the watch continues.
+    async fn reach_pause(&mut self) -> Result<Option<Vec<GroupId>>, RequestError> {
         let pause = self.cut.position;
         let began = Instant::now();
         while !self.has_passed_pause() {
@@ -155,16 +212,10 @@ impl BoundedGroup<'_> {
             let included = transactions(resolved, |version| self.is_in_start(version));
             page.changes.retain(|change| change.transaction.is_none_or(|id| !included.contains(&id)));
             if let Some(split_entry) = self.watcher.deliver(page).await {
-                return Ok(self.watcher.pass_split(split_entry).await);
+                return Ok(Some(self.watcher.pass_split(split_entry).await));
             }
         }
-
-        let splits = self.search_after_pause().await?;
-        self.watcher.watch.lag.end(Some(self.watcher.group));
-        if splits.is_empty() {
-            return Ok(Vec::new());
-        }
-        Ok(self.watcher.watch.update_token(|token| self.add_children(token, &splits)).await)
+        Ok(None)
     }
 
     fn has_passed_pause(&self) -> bool {
@@ -209,6 +260,9 @@ impl BoundedGroup<'_> {
     async fn send_late(&mut self, mut page: WatchPage, ordinal: &mut u32) {
         let position = self.cut.position;
         for change in &mut page.changes {
+            if let ChangeKind::Put(VersionedValue { version, .. }) | ChangeKind::Delete { version } = change.kind {
+                self.reported.push(version);
+            }
             change.position = position;
             change.ordinal = *ordinal;
             *ordinal += 1;

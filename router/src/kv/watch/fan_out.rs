@@ -20,6 +20,7 @@
 use super::members::{Member, Members, Offset, Offsets, Stage, Subscriber};
 use super::memory_of;
 use super::poll::{Origin, WATCH_PAGE_BYTES, WatchPage};
+use super::proofs::{GroupAge, Intent, SelectionProofs};
 use fulcrum_cluster::locks::is_watched;
 use fulcrum_types::{Cursor, GroupId, Index, KeyFilter, RequestError, Selection};
 use std::collections::{BTreeMap, VecDeque};
@@ -70,6 +71,9 @@ pub(super) struct FanOut {
     /// `head` as an offset.
     head_offset: Offset,
     members: Members,
+    /// The number of members that serve mirrors.
+    mirrors: usize,
+    proofs: SelectionProofs,
     /// The watches that the next page wakes, because their cursors were ahead.
     ahead: Vec<Arc<Subscriber>>,
     /// The selections of the poll in flight.
@@ -98,6 +102,8 @@ impl FanOut {
             offsets: Offsets::new(origin.applied),
             head_offset: Offset::FIRST,
             members: Members::default(),
+            mirrors: 0,
+            proofs: SelectionProofs::default(),
             ahead: Vec::new(),
             polled_keys: KeyFilter::default(),
             is_filter_outdated: false,
@@ -107,6 +113,10 @@ impl FanOut {
 
     pub(super) fn is_empty(&self) -> bool {
         self.members.is_empty()
+    }
+
+    pub(super) fn has_mirrors(&self) -> bool {
+        self.mirrors > 0
     }
 
     /// Adds a watch, which must then read without a wake-up.
@@ -119,12 +129,14 @@ impl FanOut {
             _ => Member { stage: Stage::Joining, known_after: self.head_offset, unread_after: None },
         };
 
+        self.mirrors += usize::from(subscriber.is_mirror);
         self.members.insert(subscriber, member);
         self.is_filter_outdated |= member.stage == Stage::Joining;
     }
 
     /// Removes a watch. The next poll no longer asks for its keys.
     pub(super) fn leave(&mut self, subscriber: &Subscriber) {
+        self.mirrors -= usize::from(subscriber.is_mirror);
         self.members.remove(subscriber);
         self.is_filter_outdated = true;
     }
@@ -132,6 +144,14 @@ impl FanOut {
     /// Returns the cursor of a member whose last read returned a page.
     pub(super) fn cursor_of(&mut self, subscriber: &Subscriber) -> Cursor {
         self.offsets.cursor(self.members.get(subscriber).known_after)
+    }
+
+    /// Returns the age of a member that has sent all that it has read.
+    pub(super) fn age_of(&mut self, subscriber: &Subscriber) -> GroupAge {
+        let member = self.members.get(subscriber);
+        let has_all_pages = member.stage == Stage::Polled && member.unread_after.is_none();
+        let proven = self.proofs.of(subscriber.selection.value()).filter(|_| has_all_pages);
+        GroupAge { fresh_as_of: self.origin.fresh_as_of, proven }
     }
 
     /// Advances [`Self::cursor_of`] over the entries without changes for the member. Returns whether there were any.
@@ -164,7 +184,7 @@ impl FanOut {
     /// Records the response to the last poll, and wakes the members that it concerns.
     ///
     /// Fails with `Compacted` if the offsets are used up. That error makes the watches start a new subscription.
-    pub(super) fn publish(&mut self, page: &Arc<WatchPage>) -> Result<(), RequestError> {
+    pub(super) fn publish(&mut self, page: &Arc<WatchPage>, intents: Option<Vec<Intent>>) -> Result<(), RequestError> {
         let group = self.id.group;
         let Some(reached) = self.offsets.record(page.reached) else {
             let kept_after = page.reached.position.index;
@@ -184,6 +204,9 @@ impl FanOut {
 
         self.head_offset = reached;
         self.append(page);
+        if let Some((fresh_as_of, intents)) = page.origin.fresh_as_of.zip(intents) {
+            self.proofs.record(fresh_as_of, &self.polled_keys, &intents);
+        }
         Ok(())
     }
 
@@ -252,7 +275,7 @@ impl FanOut {
             Ok(start) => start,
             Err(lookup) => return *lookup,
         };
-        let Some((page, bytes)) = self.selected_changes(start, selection, max_bytes) else {
+        let Some((mut page, bytes)) = self.selected_changes(start, selection, max_bytes) else {
             return Lookup::Behind(start);
         };
         if bytes > 0 && !reserve(bytes) {
@@ -267,6 +290,7 @@ impl FanOut {
             member.unread_after = Some(member.known_after);
             subscriber.wake(self.id.group);
         }
+        page.origin.proven = self.age_of(subscriber).proven;
         Lookup::Page(page)
     }
 
@@ -328,10 +352,11 @@ impl FanOut {
             examined += page.changes.len();
             if page.split.is_some() || bytes >= max_bytes || examined >= EXAMINED_MAX {
                 let origin = Origin { applied: self.origin.applied, ..page.origin };
-                return Some((WatchPage { changes, reached: page.reached, split: page.split.clone(), origin }, bytes));
+                let split = page.split.clone();
+                return Some((WatchPage { changes, reached: page.reached, split, origin, intents: None }, bytes));
             }
         }
-        Some((WatchPage { changes, reached: self.head, split: None, origin: self.origin }, bytes))
+        Some((WatchPage { changes, reached: self.head, split: None, origin: self.origin, intents: None }, bytes))
     }
 }
 

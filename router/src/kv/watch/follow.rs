@@ -10,12 +10,13 @@ use super::Watch;
 use super::fan_out::{FanOut, Lookup};
 use super::output::QueuedMessage;
 use super::poll::{GroupReader, Origin, PAGE_BYTES_MAX, WATCH_PAGE_BYTES, WatchPage};
+use super::proofs::GroupAge;
 use crate::timers::WATCH_SHORT_WAIT;
 use fulcrum_api::watch_token::WatchToken;
 use fulcrum_api::wire::types::micros;
 use fulcrum_api::wire::v1;
 use fulcrum_server::pools::{Account, Charge};
-use fulcrum_types::{Change, ChangeKind, Cursor, GroupId, LogPosition, RequestError, Split, WatchPosition};
+use fulcrum_types::{Change, ChangeKind, Cursor, GroupId, LogPosition, Mono, RequestError, Split, WatchPosition};
 use std::collections::btree_map::Entry;
 use std::time::Duration;
 
@@ -43,13 +44,19 @@ impl Watch {
         let mut token = self.output.token();
         let mut idle = self.memberships.groups();
         idle.retain(|group| !token.groups.contains_key(group));
-        for group in &idle {
-            self.restore_cursor(&mut token, *group);
+        // Only an idle group has a proof here.
+        let mut proven = token.groups.is_empty().then(|| self.watches.dispatch.now());
+        for &group in &idle {
+            let read = |fan_out: &mut FanOut, member: &_| (fan_out.cursor_of(member), fan_out.age_of(member));
+            let found = self.memberships.with(group, read);
+            token.groups.extend(found.map(|(cursor, _)| (group, WatchPosition::at(cursor))));
+            proven = proven.min(found.and_then(|(_, age)| age.proven));
         }
 
         let groups = update(&mut token);
         let response = v1::WatchResponse {
             start: Some(token.clone().into()),
+            staleness_us: self.staleness_us(proven),
             current_complete: self.output.is_current_complete(&token),
             ..v1::WatchResponse::default()
         };
@@ -60,6 +67,10 @@ impl Watch {
         self.lag.retain(|group| token.groups.contains_key(&group));
         token.groups.retain(|group, _| idle.binary_search(group).is_err());
         groups
+    }
+
+    fn staleness_us(&self, proven: Option<Mono>) -> Option<u64> {
+        proven.map(|proven| micros(self.watches.dispatch.now().since(proven)))
     }
 
     /// Copies the cursor of an idle group from its subscription to `token`. Returns whether the group was idle.
@@ -170,6 +181,7 @@ impl<'a> GroupWatcher<'a> {
             (Some(_), None) => self.position.cursor,
         };
 
+        self.watch.passed.note(&page.changes);
         if !self.position.loading.is_empty() {
             page.changes.retain(|change| self.is_needed_during_load(change));
         }
@@ -224,18 +236,26 @@ impl<'a> GroupWatcher<'a> {
         let has_token_shrunk = {
             let token = &mut self.watch.output.token();
             token.map_version = token.map_version.max(origin.map_version);
-            token.groups.insert(self.group, self.position.clone());
+            self.watch.set_position(token, self.group, &mut self.position);
             let has_dropped = token.drop_included(self.group, &mut changes);
 
             let current_complete = self.watch.output.is_current_complete(token);
             let response = v1::WatchResponse { current_complete, ..self.message(current, changes, origin) };
             permit.send(QueuedMessage::new(response, std::mem::take(&mut self.reserved)));
+            if let Some(ages) = &self.watch.mirror {
+                ages.advance(self.group, GroupAge { fresh_as_of: origin.fresh_as_of, proven: self.proof(&origin) });
+            }
             has_dropped
         };
         if has_token_shrunk {
             Box::pin(self.watch.send_token()).await;
         }
         self.watch.update_lag(self.group, self.position.cursor, &origin);
+    }
+
+    /// Returns the proof of the next message. It needs all current values, and the changes up to the end of the log.
+    fn proof(&self, origin: &Origin) -> Option<Mono> {
+        origin.proven.filter(|_| self.position.loading.is_empty() && !origin.is_after(self.position.cursor))
     }
 
     /// Builds a message, and counts its events. `changes` ends with a whole entry, as every page does.
@@ -248,8 +268,6 @@ impl<'a> GroupWatcher<'a> {
             last.ends_entry = true;
         }
 
-        // The replica's bound holds only at the end of its log.
-        let staleness = if origin.is_after(self.position.cursor) { None } else { origin.staleness };
         v1::WatchResponse {
             start: None,
             group: self.group.0,
@@ -257,7 +275,7 @@ impl<'a> GroupWatcher<'a> {
             changes: changes.into_iter().map(Into::into).collect(),
             position: Some(self.position.clone().into()),
             time_ms: origin.time.0,
-            staleness_us: staleness.map(|bound| micros(bound + origin.received.elapsed())),
+            staleness_us: self.watch.staleness_us(self.proof(&origin)),
             replica: origin.replica.0,
             map_version: origin.map_version.0,
             current_complete: false,

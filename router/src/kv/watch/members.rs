@@ -24,16 +24,17 @@ const IDLE_WAKEUPS: usize = 4;
 pub(super) struct Subscriber {
     id: u64,
     pub(super) selection: SelectionHash,
+    pub(super) is_mirror: bool,
     /// The groups in which the watch has work to do, in the order of their wake-ups.
     wakeups: Mutex<VecDeque<GroupId>>,
     woken: Notify,
 }
 
 impl Subscriber {
-    pub(super) fn new(selection: &Selection) -> Arc<Self> {
+    pub(super) fn new(selection: &Selection, is_mirror: bool) -> Arc<Self> {
         static NEXT_ID: AtomicU64 = AtomicU64::new(0);
         let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
-        Arc::new(Self { id, selection: selection.into(), wakeups: Mutex::default(), woken: Notify::new() })
+        Arc::new(Self { id, selection: selection.into(), is_mirror, wakeups: Mutex::default(), woken: Notify::new() })
     }
 
     /// Tells the watch that it has work to do in `group`.

@@ -7,6 +7,7 @@
 //! Replicas keep different parts of the history. A poll fails with `Compacted` once all of them have answered so, or
 //! after it has waited [`WATCH_REPLICA_TIMEOUT`] for the others.
 
+use super::proofs::{Intent, fresh_as_of};
 use super::request;
 use crate::dispatch::Dispatch;
 use crate::replies::unexpected_answer;
@@ -15,9 +16,9 @@ use backon::{BackoffBuilder, ExponentialBuilder};
 use fulcrum_cluster::Keyspace;
 use fulcrum_routing::ReplicaWait;
 use fulcrum_types::{
-    Answer, Answered, Change, ChangesQuery, Cursor, ErrorAction, GroupId, Index, Level, LogPosition, MapVersion,
-    NodeId, Query, ReadRequest, Receipt, ReplicatedTime, RequestError, Selection, SlotSet, Split, TransactionId,
-    Version,
+    Answer, Answered, Change, ChangesQuery, ClusterVersion, Cursor, ErrorAction, GroupId, Index, Level, LogPosition,
+    MapVersion, Mono, NodeId, Query, ReadRequest, Receipt, ReplicatedTime, RequestError, Selection, SlotSet, Split,
+    TransactionId, Version,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,6 +45,8 @@ pub(super) struct WatchPage {
     /// Set if the entry at `reached` has settled a split.
     pub(super) split: Option<Box<Split>>,
     pub(super) origin: Origin,
+    /// The intents on selected keys. `None` if the page and these may lack other writes that the group has.
+    pub(super) intents: Option<Vec<Intent>>,
 }
 
 impl WatchPage {
@@ -63,8 +66,10 @@ pub(super) struct Origin {
     pub(super) time: ReplicatedTime,
     /// Replicated time at which the replica got the poll.
     pub(super) polled_at: ReplicatedTime,
-    /// The staleness bound at the time `received`.
-    pub(super) staleness: Option<Duration>,
+    /// When the replica was up to date, on the router's clock.
+    pub(super) fresh_as_of: Option<Mono>,
+    /// The [proof](super::proofs) of a watch that has the whole page.
+    pub(super) proven: Option<Mono>,
     pub(super) received: Instant,
 }
 
@@ -76,7 +81,8 @@ impl Origin {
             map_version: receipt.map_version,
             time,
             polled_at,
-            staleness: receipt.staleness,
+            fresh_as_of: None,
+            proven: None,
             received: Instant::now(),
         }
     }
@@ -127,19 +133,30 @@ impl GroupReader<'_> {
     }
 
     async fn read_changes(&self, query: ChangesQuery) -> Result<(WatchPage, Resolved), RequestError> {
-        let answered = self.ask(ReadRequest::new(FRESH, Query::Changes(query))).await?;
-        match answered.answer {
-            Answer::Changes { changes, reached, time, polled_at, split, resolved } => {
-                let origin = Origin::new(&answered.receipt, time, polled_at);
-                Ok((WatchPage { changes, reached, split, origin }, resolved))
-            }
-            other => Err(unexpected_answer(&other)),
-        }
+        let (answered, sent) = self.ask_timed(ReadRequest::new(FRESH, Query::Changes(query))).await?;
+        let Answer::Changes { changes, reached, time, polled_at, split, resolved, intents } = answered.answer else {
+            return Err(unexpected_answer(&answered.answer));
+        };
+        let mut origin = Origin::new(&answered.receipt, time, polled_at);
+
+        // Nodes of 0.2.0 name no intents. The replica's bound holds only at the end of its log.
+        let is_upgraded = self.dispatch.table.view().map.cluster_version >= ClusterVersion::THIRD;
+        let intents = intents.map(Vec::from);
+        let intents = if is_upgraded { intents } else { intents.or(Some(Vec::new())) };
+        let intents = intents.filter(|_| reached.part.is_none() && !origin.is_after(reached));
+        origin.fresh_as_of = fresh_as_of(sent, &answered.receipt);
+        origin.proven = origin.fresh_as_of.filter(|_| intents.as_ref().is_some_and(Vec::is_empty));
+        Ok((WatchPage { changes, reached, split, origin, intents }, resolved.into()))
     }
 
     /// Retries a read until it succeeds, fails with a non-retryable error, or the group has been unavailable for
     /// `WATCH_GROUP_TIMEOUT`.
-    pub(super) async fn ask(&self, mut read: ReadRequest) -> Result<Answered, RequestError> {
+    pub(super) async fn ask(&self, read: ReadRequest) -> Result<Answered, RequestError> {
+        Ok(self.ask_timed(read).await?.0)
+    }
+
+    /// Like [`Self::ask`]. Also returns a time before the router sent the request that has succeeded.
+    async fn ask_timed(&self, mut read: ReadRequest) -> Result<(Answered, Mono), RequestError> {
         read.seen = (self.cursor != Cursor::default()).then_some(self.cursor.position);
         let began = Instant::now();
         let mut pauses =
@@ -153,9 +170,10 @@ impl GroupReader<'_> {
             if began.elapsed() < WATCH_REPLICA_TIMEOUT {
                 request.replica_wait = ReplicaWait::UNTIL_DEADLINE;
             }
+            let sent = self.dispatch.now();
             let reply = self.dispatch.run_uncounted(&request, started).await;
             let error = match reply {
-                Ok(answered) => return Ok(*answered),
+                Ok(answered) => return Ok((*answered, sent)),
                 Err(error) => error,
             };
 

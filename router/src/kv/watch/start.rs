@@ -12,6 +12,7 @@ use crate::replies::unexpected_answer;
 use bytes::Bytes;
 use fulcrum_api::watch_token::WatchToken;
 use fulcrum_api::wire::v1;
+use fulcrum_cluster::key::validate_key;
 use fulcrum_cluster::{ClusterMap, Keyspace};
 use fulcrum_routing::other_history;
 use fulcrum_server::pools::Account;
@@ -46,6 +47,13 @@ pub(super) async fn requested_token(
     request: &mut v1::WatchRequest,
     until: Instant,
 ) -> Result<Option<WatchToken>, RequestError> {
+    if !request.current_after.is_empty() {
+        validate_key(&request.current_after)?;
+        if !request.include_current {
+            return Err(RequestError::Invalid { reason: "`current_after` needs `include_current`".into() });
+        }
+    }
+
     let has_snapshot = !request.after_snapshot.is_empty();
     let token = match (request.from.take(), has_snapshot, request.include_current) {
         (None, false, _) => return Ok(None),
@@ -205,7 +213,8 @@ pub(super) struct NewWatch<'a> {
     pub(super) watches: &'a Watches,
     pub(super) keyspace: &'a Keyspace,
     pub(super) selection: &'a Selection,
-    pub(super) include_current: bool,
+    /// The key after which the current values begin, if the watch has them. The empty key precedes all others.
+    pub(super) current_after: Option<Bytes>,
     pub(super) trace: Option<TraceContext>,
 }
 
@@ -226,10 +235,9 @@ impl NewWatch<'_> {
         let selected = selected_slots(self.keyspace, self.selection);
         let mut token = WatchToken::default();
         for start in starts.iter() {
-            // Current values are loaded from the first key on.
             let mut position = WatchPosition::at(start.cursor);
-            if self.include_current {
-                position.add_loading(Bytes::new(), start.slots & selected);
+            if let Some(after) = &self.current_after {
+                position.add_loading(after.clone(), start.slots & selected);
             }
             token.groups.insert(start.group, position);
             token.map_version = token.map_version.max(start.map_version);

@@ -62,6 +62,12 @@ impl Steps {
         Some(page_bytes)
     }
 
+    /// Cancels all steps. The token agrees with the messages that they have sent.
+    pub(super) async fn cancel(&mut self) {
+        self.running.shutdown().await;
+        *self = Self::default();
+    }
+
     /// Waits until a step ends. Returns `None` if none runs. Cancelling the wait loses no outcome.
     pub(super) async fn next(&mut self) -> Option<Result<StepOutcome, RequestError>> {
         match self.running.join_next().await? {

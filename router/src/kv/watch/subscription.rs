@@ -11,7 +11,7 @@ use super::members::Subscriber;
 use super::poll::{GroupReader, Origin, WATCH_PAGE_BYTES, WatchPage};
 use super::{Watch, memory_of};
 use crate::dispatch::Dispatch;
-use crate::timers::{WATCH_SHORT_WAIT, WATCH_WAIT};
+use crate::timers::{MIRROR_POLL_WAIT, WATCH_SHORT_WAIT, WATCH_WAIT};
 use bytes::Bytes;
 use fulcrum_api::task;
 use fulcrum_cluster::Keyspace;
@@ -73,8 +73,9 @@ pub(super) struct Memberships {
 }
 
 impl Memberships {
-    pub(super) fn new(selection: &Selection, groups: usize) -> Self {
-        Self { subscriber: Subscriber::new(selection), subscriptions: Mutex::new(Vec::with_capacity(groups)) }
+    pub(super) fn new(selection: &Selection, groups: usize, is_mirror: bool) -> Self {
+        let subscriber = Subscriber::new(selection, is_mirror);
+        Self { subscriber, subscriptions: Mutex::new(Vec::with_capacity(groups)) }
     }
 
     pub(super) fn groups(&self) -> Vec<GroupId> {
@@ -157,13 +158,16 @@ impl Subscriptions {
             }
 
             let (cursor, selection) = subscription.fan_out.lock().next_poll();
+            let wait = if subscription.fan_out.lock().has_mirrors() { MIRROR_POLL_WAIT } else { WATCH_WAIT };
             let reader = GroupReader { dispatch, keyspace, group: subscription.id.group, cursor };
             let now = Instant::now();
             let is_short = now < short_until;
             tokio::select! {
-                page = reader.poll(selection, WATCH_PAGE_BYTES, if is_short { WATCH_SHORT_WAIT } else { WATCH_WAIT }) => {
-                    let page = self.cache_page(page?);
-                    subscription.fan_out.lock().publish(&page)?;
+                page = reader.poll(selection, WATCH_PAGE_BYTES, if is_short { WATCH_SHORT_WAIT } else { wait }) => {
+                    let mut page = page?;
+                    let intents = page.intents.take();
+                    let page = self.cache_page(page);
+                    subscription.fan_out.lock().publish(&page, intents)?;
                 }
                 () = joined, if !is_short => short_until = now + WATCH_WAIT,
             }

@@ -81,6 +81,12 @@ impl WatchTask {
 
         let mut report_at = Instant::now() + PROGRESS_MIN;
         loop {
+            if self.watch.passed.take_due()
+                && let Some(end) = Box::pin(self.complete_load()).await?
+            {
+                return Ok(end);
+            }
+
             self.start_steps();
             self.memory.update(self.groups(), self.active.len());
             let may_activate = self.may_activate();
@@ -99,6 +105,22 @@ impl WatchTask {
                 end = self.watch.retirement.stream_end() => return Box::pin(self.report_progress()).await.map(|_| end),
             }
         }
+    }
+
+    /// Stops following the groups until the client has whole transactions. Returns `None` unless the stream must end.
+    async fn complete_load(&mut self) -> Result<Option<StreamEnd>, RequestError> {
+        self.steps.cancel().await;
+        for group in self.watch.memberships.groups() {
+            self.activate(group);
+        }
+        self.memory.update(self.groups(), self.active.len());
+
+        let groups = tokio::select! {
+            groups = self.watch.complete() => groups?,
+            end = self.watch.retirement.stream_end() => return Ok(Some(end)),
+        };
+        self.resume(groups);
+        Ok(None)
     }
 
     fn groups(&self) -> usize {

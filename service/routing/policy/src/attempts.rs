@@ -387,6 +387,10 @@ impl Attempts {
     ) -> Next {
         // The node has already waited for the lock. Ask the same node again, so that the wait continues there.
         if let RequestError::Locked { .. } = error {
+            // A pin never changes.
+            if self.kind == RequestKind::Read(Level::Snapshot) {
+                return Next::Fail(error);
+            }
             self.record_error(error);
             return self.send(node);
         }

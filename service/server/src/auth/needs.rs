@@ -124,6 +124,16 @@ impl Needs for v1::WatchRequest {
     }
 }
 
+impl Needs for v1::MirrorRequest {
+    fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        once(&self.prefix[..])
+    }
+
+    fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
+        caller.authorize(Right::Read, &self.keyspace)
+    }
+}
+
 impl Needs for v1::AwaitLockRequest {
     fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
         check_read_and_write(caller, &self.keyspace)
@@ -170,6 +180,16 @@ impl Needs for v1::DeleteRequest {
     }
 }
 
+impl Needs for v1::AppendRequest {
+    fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        once(&self.prefix[..])
+    }
+
+    fn check_rights(&self, caller: &Caller) -> Result<(), RequestError> {
+        caller.authorize(Right::Write, &self.keyspace)
+    }
+}
+
 impl Needs for v1::IncrementRequest {
     fn keys(&self) -> impl Iterator<Item = &[u8]> {
         once(&self.key[..])
@@ -213,6 +233,7 @@ pub fn check_operation(op: &Op, caller: &Caller) -> Result<(), RequestError> {
         Op::Put(put) => put.check(caller),
         Op::Delete(delete) => delete.check(caller),
         Op::Increment(increment) => increment.check(caller),
+        Op::Append(append) => append.check(caller),
         Op::BatchGet(batch) => batch.check(caller),
         Op::BatchWrite(batch) => batch.check(caller),
         Op::Scan(scan) => scan.check(caller),

@@ -114,6 +114,12 @@ impl Work {
             {
                 return None;
             }
+            // The start of a range delete belongs to its scan. In another lane, it would slow that scan.
+            TransactionOperation::Read { keys, ranges, .. }
+                if keys.is_empty() && ranges.iter().all(|query| query.range.is_empty()) =>
+            {
+                return Some(Self { class: Class::Scans, path: Path::Read, cost: REQUEST, needs_window: false });
+            }
             TransactionOperation::Read { keys, ranges, .. } => {
                 (Path::Read, keys.len() as u64 + SCAN * ranges.len() as u64)
             }

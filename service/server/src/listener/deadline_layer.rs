@@ -35,6 +35,7 @@ const READS: &[&str] = &[
     "/fulcrum.v1.Kv/BatchGet",
     "/fulcrum.v1.Kv/Scan",
     "/fulcrum.v1.Kv/Watch",
+    "/fulcrum.v1.Kv/Mirror",
     "/fulcrum.v1.Kv/GetOutcome",
     "/fulcrum.v1.Kv/BeginSnapshot",
     "/fulcrum.v1.Kv/KeepSnapshot",

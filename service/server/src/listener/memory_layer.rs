@@ -128,6 +128,8 @@ fn admit_call(account: &Account, head: &http::request::Parts) -> Result<Charge, 
     let call_bytes = CALL_BYTES + header_bytes;
     match head.uri.path() {
         "/fulcrum.v1.Kv/Watch" => account.admit_watch(WATCH_CALL_BYTES + header_bytes),
+        // A mirror nearly always has a call open.
+        "/fulcrum.v1.Kv/Mirror" => account.admit_watch(call_bytes),
         // A free lock needs no wait, so a full pool of watches must not reject the call yet.
         "/fulcrum.v1.Kv/AwaitLock" => account.admit_watch(call_bytes).or_else(|_| account.admit(call_bytes)),
         _ => account.admit(call_bytes),

@@ -68,6 +68,7 @@ impl Cause {
             RequestError::WrongGroup { .. }
             | RequestError::SlotMoving
             | RequestError::Unreachable { .. }
+            | RequestError::GroupSilent { .. }
             | RequestError::Reconnect
             | RequestError::Stopped { .. } => Self::Routing,
             RequestError::DeadlineExceeded => Self::Deadline,

@@ -11,6 +11,7 @@
 
 mod evaluation;
 
+use super::cuts::Cuts;
 use super::hot_slots::HotSlots;
 use super::replica::{LocalReplica, ServedRequest};
 use super::requests::{EvaluatedRead, PermittedRead, Read, ReadKind, ReadResult, Reads};
@@ -30,6 +31,7 @@ pub(super) struct ReadPath<'a> {
     pub(super) reads: &'a mut Reads,
     pub(super) transactions: &'a mut TransactionTasks,
     pub(super) hot_slots: &'a mut HotSlots,
+    pub(super) cuts: &'a mut Cuts,
 }
 
 impl ReadPath<'_> {
@@ -92,6 +94,13 @@ impl ReadPath<'_> {
     /// Evaluates a read, or queues it again if it needs the disk or more work.
     fn evaluate(&mut self, node: &mut NodeContext, permitted: PermittedRead) -> Result<(), ReplicaFault> {
         let PermittedRead { id, mut read, permit } = permitted;
+
+        if let ReadKind::Pin(pin) = &read.kind {
+            let answer = Answer::Cut(self.cuts.pin_applied(self.replica, &mut node.io.store, read.arrived, pin));
+            let result = ReadResult { answer: Ok(answer), intents: Vec::new() };
+            self.await_release(node, PermittedRead { id, read, permit }, result, self.replica.applied());
+            return Ok(());
+        }
 
         // Reset the store's counter, so that only the work of this read counts. The attempt returns `None` instead of
         // waiting for the disk.

@@ -21,6 +21,7 @@
 //! | part | holds |
 //! | --- | --- |
 //! | `Values` | the keys with their values, tombstones and expiry times |
+//! | `LastAppended` | the number of the last append |
 //! | `ExpiryClock` | the time by which values expire |
 //! | `Ownership` | the slots that the group owns, and the seal of a split |
 //! | `RetryTable` | the outcomes of past writes |
@@ -32,6 +33,7 @@
 //! checked before a command is proposed.
 
 mod annotation;
+mod appends;
 mod cache;
 mod changes;
 mod coalesced;
@@ -82,6 +84,7 @@ pub use transactions::{
 };
 pub use versions::VersionBases;
 
+use appends::{EntryAppends, LastAppended};
 use bytes::Bytes;
 use cut::Pauses;
 use expiry_clock::ExpiryClock;
@@ -139,6 +142,7 @@ pub struct StateMachine {
     time: ReplicatedTime,
     expiry_clock: ExpiryClock,
     values: Values,
+    last_appended: LastAppended,
     ownership: Ownership,
     retries: RetryTable,
     transactions: Transactions,
@@ -176,6 +180,7 @@ impl StateMachine {
             expiry_clock: ExpiryClock::load(store, place, applied.time)?,
             retries: RetryTable::load(store, place, &limits, applied.retry_bytes)?,
             values: Values::load(store, place, &limits, applied.size, cache_bytes)?,
+            last_appended: LastAppended::load(store, place)?,
             transactions: Transactions::load(store, place, &limits, applied.transaction_bytes)?,
             recent_transactions: (cluster_version >= ClusterVersion::SECOND).then(load_recent).transpose()?,
             pauses: Pauses::load(store, place)?,
@@ -282,7 +287,7 @@ impl StateMachine {
         if index != due {
             return Err(ApplyError::OutOfOrder { due, found: index });
         }
-        let command = match &entry.payload {
+        let mut command = match &entry.payload {
             Payload::Noop => None,
             Payload::Command(bytes) => {
                 Some(self.decode_command(bytes).map_err(|error| ApplyError::Command { index, error })?)
@@ -293,14 +298,11 @@ impl StateMachine {
         }
 
         // An entry cannot stop halfway, so all slow work comes before its first change.
-        let is_ready = self.read_ahead(store, entry, command.as_ref(), fetch)?;
-        if !is_ready {
-            return Ok(None);
-        }
+        let Some(appends) = self.read_ahead(store, entry, command.as_mut(), fetch)? else { return Ok(None) };
 
         // If damage stops the entry halfway, record that, so that a restart does not continue from this state.
         let changes_before = store.changes();
-        let outcome = store.deferring(|store| self.execute(store, entry, command.as_ref()));
+        let outcome = store.deferring(|store| self.execute(store, entry, command.as_ref(), appends));
         let has_met_damage = matches!(outcome, Err(StorageError::Unreadable { .. } | StorageError::Undecodable { .. }));
         if has_met_damage && store.changes() > changes_before {
             interruption::record(store, self.place);
@@ -322,21 +324,29 @@ impl StateMachine {
         Ok(Command::Write(requests))
     }
 
-    /// Loads the records of an entry, and continues the checks of its ranges. Returns whether both are complete.
+    /// Numbers the appends of an entry, loads its records, and continues the checks of its ranges. Returns `None` unless
+    /// all that is complete.
     fn read_ahead(
         &mut self,
         store: &Store,
         entry: &Entry,
-        command: Option<&Command>,
+        mut command: Option<&mut Command>,
         fetch: Option<&mut Fetch>,
-    ) -> Result<bool, StorageError> {
-        let Some(fetch) = fetch else { return self.walk_ranges(store, entry, command) };
-        let attempt = fetch.attempt(|| {
-            self.prefetch_entry(store, command, entry);
-            self.walk_ranges(store, entry, command)
-        });
-        // An attempt has no result if it has missed a block.
-        attempt.unwrap_or(Ok(false))
+    ) -> Result<Option<EntryAppends>, StorageError> {
+        let prefetches = fetch.is_some();
+        let mut read = || {
+            let appends = command.as_mut().map(|command| self.number_appends(store, entry, command)).transpose()?;
+            if prefetches {
+                self.prefetch_entry(store, command.as_deref(), entry);
+            }
+            let is_complete = self.walk_ranges(store, entry, command.as_deref())?;
+            Ok(is_complete.then(|| appends.unwrap_or_default()))
+        };
+        match fetch {
+            // An attempt has no result if it has missed a block.
+            Some(fetch) => fetch.attempt(read).unwrap_or(Ok(None)),
+            None => read(),
+        }
     }
 
     /// Makes the changes of an entry.
@@ -345,6 +355,7 @@ impl StateMachine {
         store: &mut Store,
         entry: &Entry,
         command: Option<&Command>,
+        appends: EntryAppends,
     ) -> Result<ApplyOutcome, StorageError> {
         debug_assert!(entry.position.index == self.position.index.next(), "entries must be applied in order");
 
@@ -353,10 +364,13 @@ impl StateMachine {
             upgrade::raise(store, self.place, ClusterVersion::FIRST, self.cluster_version)?;
         }
 
+        self.last_appended.record(store, &appends);
+
         // Advance the clocks to the time of the entry.
         let Self { expiry_clock, values, ownership, retries, transactions, pauses, .. } = self;
         expiry_clock.advance(store, entry.position.epoch, entry.time);
-        let writer = &mut EntryWriter::new(store, values, ownership, expiry_clock, entry);
+        let writer =
+            &mut EntryWriter::new(store, values, ownership, expiry_clock, entry, appends, self.cluster_version);
         retries.advance_clock(self.time, entry.time);
         if writer.ownership.is_fork() {
             splits::begin_child(writer, transactions);

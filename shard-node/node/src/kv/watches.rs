@@ -13,7 +13,7 @@
 //! changed.
 //!
 //! **Transactions.** A watch sees the changes of a cross-group transaction at the entry that resolves the transaction
-//! in this group, because that entry makes them visible.
+//! in this group, because that entry makes them visible. Until then, each response names the intents on selected keys.
 //!
 //! **Splits.** A response ends at an entry that gives slots to a child, whatever the poll selects. A poll fails with
 //! `Compacted` at an entry that corrects the owned slots after a forced start.

@@ -36,10 +36,7 @@ struct PlainWrite {
 impl PlainWrite {
     fn took_effect(&self, results: &[Result<Vec<WriteOutcome>, RequestError>]) -> bool {
         let outcome = results.get(self.request).and_then(|outcomes| outcomes.as_ref().ok()?.get(self.op));
-        matches!(
-            outcome,
-            Some(WriteOutcome::Applied { .. } | WriteOutcome::Stored { .. } | WriteOutcome::Incremented { .. })
-        )
+        outcome.is_some_and(WriteOutcome::is_applied)
     }
 }
 

@@ -8,10 +8,12 @@
 use super::{Maintenance, unless_full};
 use crate::batch::Batch;
 use crate::error::StorageError;
+use crate::keys::group_of;
 use crate::os::os;
 use crate::reserve::Claim;
+use crate::space::Space;
 use crate::tables::apply_clears;
-use fulcrum_types::Mono;
+use fulcrum_types::{GroupId, Mono};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -95,6 +97,12 @@ impl Maintenance {
     pub(super) fn tend_blocked_checkpoint(&mut self) -> Result<(), StorageError> {
         let Some(mut blocked) = self.blocked.take() else { return Ok(()) };
 
+        // A checkpoint builds its pins on the live trees, and these clears can be newer than the pins.
+        for range in
+            blocked.checkpoint.early_clears.iter().flat_map(|batch| batch.clears_within(Space::State, &[], &[]))
+        {
+            self.engine.pins.lock().skip_group(GroupId(group_of(&range.start)));
+        }
         match self.clear_early(&blocked.checkpoint.early_clears) {
             Ok(()) => blocked.checkpoint.early_clears.clear(),
             Err(StorageError::Full { .. }) => {}

@@ -3,25 +3,23 @@
 //! A checkpoint first removes the cleared ranges from the existing tables, and then writes the new records. One edit
 //! commits both, together with the number of the last batch. The journal may then overwrite the batches up to it.
 //!
-//! A [`Pin`] is a snapshot of one group's state that a backup needs, even after a restart. It is written in the same
-//! way, but to its own copy of the group's trees.
+//! The same edit lists the [pins](super::pin_tables) that were taken among these changes. After it, a restart no longer
+//! replays the log entries that created them.
 
 use super::{Edit, Growth, Maintenance, unless_full};
 use crate::batch::Batch;
-use crate::engine::Pin;
+use crate::engine::WaitingPin;
 use crate::error::StorageError;
 use crate::kept_slots::KeptSlots;
 use crate::keys::{StateKind, TreeId, state_key};
 use crate::layers::{NoRecords, records_through};
 use crate::os::{os, scaled};
-use crate::pins::PinId;
 use crate::reader::Record;
 use crate::reserve::Claim;
 use crate::space::Space;
 use crate::tables::{Compression, FileWriter, TableWriter, Tree, Trees, apply_clears};
 use bytes::Bytes;
-use fulcrum_types::{Direction, Mono};
-use std::collections::BTreeMap;
+use fulcrum_types::Direction;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -35,23 +33,51 @@ const RESERVED_KEYS_START: &[u8] = b"\xff\xff";
 impl Maintenance {
     /// Writes the changes of the batches up to `through`. `changes` is ordered newest first.
     pub(super) fn checkpoint(&mut self, changes: &[Arc<Batch>], through: u64) -> Result<(), StorageError> {
-        // Pins come first. After this checkpoint, a restart no longer replays the log entries that created them.
-        self.store_pins(os().now())?;
         self.delete_obsolete();
         self.catch_up_on_merges()?;
 
-        // One edit holds the clears, the new tables and the number of the last batch.
+        let number = self.engine.checkpoints_finished.load(Ordering::Relaxed) + 1;
+        let mut pins = self.engine.pins.lock().waiting_for(number);
+        pins.sort_by_key(|pin| pin.id.group);
+        match self.write_checkpoint(changes, through, &pins) {
+            // All writes depend on the checkpoint, and the pins stay readable in memory.
+            Err(StorageError::Full { .. }) if !pins.is_empty() => {
+                self.delete_obsolete();
+                self.write_checkpoint(changes, through, &[])?;
+            }
+            result => result?,
+        }
+
+        for pin in &pins {
+            let replaced = self.engine.pins.lock().end_wait(pin, self.manifest.pins().get(&pin.id));
+            // Freeing is slow, and the event loop shares the lock. The lock is already released here.
+            drop(replaced);
+        }
+        Ok(())
+    }
+
+    /// One edit holds the clears, the new tables, the pins and the number of the last batch.
+    fn write_checkpoint(
+        &mut self,
+        changes: &[Arc<Batch>],
+        through: u64,
+        pins: &[WaitingPin],
+    ) -> Result<(), StorageError> {
         let mut changed_trees = Vec::new();
-        self.edit_between_forks(|this, edit| {
+        self.edit_without_released_pins(|this, edit| {
             edit.manifest.through = through;
+            let left = this.write_pins(pins, changes, edit)?;
             let trees = &mut edit.manifest.trees;
-            changed_trees = apply_clears(trees, changes);
+            changed_trees = apply_clears(trees, &left);
+            let pinned = pins.iter().flat_map(|pin| trees.range(TreeId::of_state(pin.id.group)));
+            changed_trees.extend(pinned.map(|(id, _)| *id));
+
             let has_log_file = this.needs_log_file(trees, changes);
             if has_log_file {
                 changed_trees.extend(this.write_log_file(trees, changes)?);
             }
             for space in Space::ALL.into_iter().filter(|space| !has_log_file || !space.is_sequential()) {
-                changed_trees.extend(this.write_space(trees, &mut edit.file, space, changes)?);
+                changed_trees.extend(this.write_space(trees, &mut edit.file, space, &left)?);
             }
             Ok(())
         })?;
@@ -141,43 +167,25 @@ impl Maintenance {
         Ok(has_rewritten || has_merged)
     }
 
-    /// Makes the manifest list exactly the pins that are due at `now`.
-    pub(super) fn store_pins(&mut self, now: Mono) -> Result<(), StorageError> {
-        let is_current = self.engine.pins.lock().due(now).map(|(id, _)| id).eq(self.manifest.pins.keys());
-        if is_current {
+    /// Removes the released pins from the manifest. That visits all pins, so it is as rare as their measurement.
+    pub(super) fn unlist_released_pins(&mut self) -> Result<(), StorageError> {
+        if self.engine.pins.lock().released.is_empty() || !self.is_pin_measurement_due() {
             return Ok(());
         }
-
-        let wanted: BTreeMap<_, _> =
-            self.engine.pins.lock().due(now).map(|(id, pin)| (id.clone(), pin.clone())).collect();
-        let result = self.edit_between_forks(|this, edit| this.write_pins(wanted.clone(), edit));
-        self.free_layers_of_stored_pins();
-
-        match result {
-            // New pins stay readable in memory, and the next call tries again.
-            Err(StorageError::Full { .. }) => Ok(()),
-            other => other,
-        }
+        unless_full(self.edit_without_released_pins(|_, _| Ok(())).map(|()| true)).map(drop)
     }
 
-    /// Replaces the pins of an edit. The changes that a pin has only in memory become tables.
-    fn write_pins(&self, pins: BTreeMap<PinId, Pin>, edit: &mut Edit) -> Result<(), StorageError> {
-        edit.manifest.pins.clear();
-        for (id, Pin { layers, mut trees, .. }) in pins {
-            apply_clears(&mut trees, &layers);
-            self.write_space(&mut trees, &mut edit.file, Space::State, &layers)?;
-            edit.manifest.pins.insert(id, trees);
-        }
+    fn edit_without_released_pins(
+        &mut self,
+        mut change: impl FnMut(&Self, &mut Edit) -> Result<(), StorageError>,
+    ) -> Result<(), StorageError> {
+        let released = self.engine.pins.lock().released.clone();
+        self.edit_between_forks(|this, edit| {
+            released.iter().for_each(|id| drop(edit.manifest.pins_mut().remove(id)));
+            change(this, edit)
+        })?;
+        self.engine.pins.lock().released.drain(..released.len());
         Ok(())
-    }
-
-    /// Makes the pins that the manifest lists read from their tables, and frees their changes in memory.
-    fn free_layers_of_stored_pins(&self) {
-        for (id, trees) in &self.manifest.pins {
-            let replaced = self.engine.pins.lock().note_written(id, trees, os().now());
-            // Freeing is slow, and the event loop shares the lock. The lock is already released here.
-            drop(replaced);
-        }
     }
 
     /// Returns the key at which the new records of a tree continue in a second table.

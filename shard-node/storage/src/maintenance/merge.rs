@@ -31,7 +31,7 @@ const RUN_BYTES_MIN: u64 = 32 * 1024;
 /// A log is merged only above this many runs. Compaction usually clears its runs before that.
 const LOG_RUNS: usize = 12;
 /// Merges run at full speed once a tree has this many runs. Each run makes reads slower.
-const RUNS_URGENT: usize = 16;
+pub(super) const RUNS_URGENT: usize = 16;
 /// Each run above that puts this many merge steps before a checkpoint.
 const STEPS_PER_EXCESS_RUN: usize = 2;
 /// A checkpoint waits while a tree has this many runs, unless damage or a full disk prevents its merges.

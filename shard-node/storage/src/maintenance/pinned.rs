@@ -8,11 +8,10 @@
 
 use super::Maintenance;
 use super::garbage::is_sparse_on_short_disk;
-use crate::engine::PinContents;
 use crate::keys::TreeId;
 use crate::os::os;
-use crate::pins::{HeldSpace, PinCosts};
-use crate::tables::Run;
+use crate::pins::{PinCosts, PinId};
+use crate::tables::{Run, Trees, files_of};
 use fulcrum_types::Mono;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,7 +24,7 @@ const FREED_WITHIN_IDLE_PERIODS: u32 = 3;
 const PINS_PER_LOCK: usize = 256;
 /// The work of measuring a pin. Each of its tables adds 1.
 const WORK_PER_PIN: usize = 16;
-/// While no file changes, this much work delays the next measurement by 1 ms.
+/// This much work delays the next measurement by 1 ms.
 const WORK_PER_PAUSE_MS: usize = 500;
 
 /// The files that pins hold or have just released, and the merges that wait for them.
@@ -35,6 +34,8 @@ pub(super) struct PinnedFiles {
     costs: BTreeMap<u64, FileCost>,
     postponed: BTreeMap<TreeId, PostponedMerge>,
     next_measurement: Mono,
+    /// Whether the files have changed since the last measurement.
+    is_outdated: bool,
 }
 
 struct FileCost {
@@ -50,9 +51,8 @@ struct PostponedMerge {
 }
 
 impl PinnedFiles {
-    /// Makes a measurement due after a change of the files. A history would give way to a cost that is not reported.
-    pub(super) fn measure_soon(&mut self) {
-        self.next_measurement = Mono::default();
+    pub(super) fn note_file_change(&mut self) {
+        self.is_outdated = true;
     }
 
     pub(super) fn is_protected(&self, file: u64) -> bool {
@@ -80,27 +80,36 @@ impl PinnedFiles {
 }
 
 impl Maintenance {
+    /// A filling disk needs a measurement after each change of the files, or a history would give way to a cost that is
+    /// not reported.
+    pub(super) fn is_pin_measurement_due(&self) -> bool {
+        os().now() >= self.pinned.next_measurement || (self.pinned.is_outdated && !self.engine.reserve.is_ample())
+    }
+
     /// Decides which files are protected, and reports the costs of the pins, if a measurement is due.
     pub(super) fn measure_pins(&mut self) {
-        let now = os().now();
-        if now < self.pinned.next_measurement {
+        if !self.is_pin_measurement_due() {
             return;
         }
-        let pins = self.pin_contents();
-        let work: usize = pins.iter().map(|pin| WORK_PER_PIN + pin.table_count()).sum();
-        self.pinned.next_measurement = now + Duration::from_millis((work / WORK_PER_PAUSE_MS) as u64);
+        let pins = self.pin_trees();
+        let tables = pins.iter().flat_map(|(_, trees)| trees.values()).flat_map(|tree| tree.tables());
+        let work = WORK_PER_PIN * pins.len() + tables.count();
+        self.pinned.next_measurement = os().now() + Duration::from_millis((work / WORK_PER_PAUSE_MS) as u64);
+        self.pinned.is_outdated = false;
 
-        let files_by_pin = Vec::from_iter(pins.iter().map(|pin| pin.files()));
+        let files_by_pin = Vec::from_iter(pins.iter().map(|(_, trees)| files_of(trees)));
         let pinned: BTreeSet<u64> = files_by_pin.iter().flatten().copied().collect();
         self.protect(&pinned);
         self.update_file_costs(&pinned);
 
         let files = Vec::from_iter(self.pinned.costs.keys().copied());
-        let written = self.pinned.costs.values().map(|cost| HeldSpace { bytes: cost.bytes, is_written: true });
-        let mut costs = PinCosts { spaces: written.collect(), by_pin: BTreeMap::new() };
-        for (pin, own_files) in pins.into_iter().zip(files_by_pin) {
-            let shared = own_files.iter().filter_map(|file| files.binary_search(file).ok());
-            costs.add(pin.id, shared.collect(), HeldSpace { bytes: pin.unwritten_bytes, is_written: false });
+        let mut costs =
+            PinCosts { spaces: self.pinned.costs.values().map(|cost| cost.bytes).collect(), ..PinCosts::default() };
+        for ((id, _), own_files) in pins.into_iter().zip(files_by_pin) {
+            let spaces = Vec::from_iter(own_files.iter().filter_map(|file| files.binary_search(file).ok()));
+            if !spaces.is_empty() {
+                costs.by_pin.insert(id, spaces);
+            }
         }
 
         // The event loop shares the lock, so free the previous report outside it.
@@ -108,11 +117,11 @@ impl Maintenance {
         drop(previous);
     }
 
-    fn pin_contents(&self) -> Vec<PinContents> {
-        let mut pins: Vec<PinContents> = Vec::new();
+    fn pin_trees(&self) -> Vec<(PinId, Trees)> {
+        let mut pins: Vec<(PinId, Trees)> = Vec::new();
         loop {
             let table = self.engine.pins.lock();
-            let more = table.contents(pins.last().map(|pin| &pin.id), PINS_PER_LOCK);
+            let more = table.trees(pins.last().map(|(id, _)| id), PINS_PER_LOCK);
             // After a plain unlock, this thread would take the lock again before the event loop wakes.
             parking_lot::MutexGuard::unlock_fair(table);
             if more.is_empty() {

@@ -8,12 +8,11 @@ use crate::batch::Batch;
 use crate::kept_slots::SlotFilters;
 use crate::keys::group_range;
 use crate::layers::{StoreSnapshot, records_through};
-use crate::pins::{HeldSpace, PinCosts, PinId};
+use crate::pins::{PinCosts, PinId};
 use crate::space::Space;
 use fulcrum_types::{Direction, GroupId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 #[derive(Default)]
 pub(super) struct MemoryPins {
@@ -24,8 +23,7 @@ pub(super) struct MemoryPins {
 
 struct MemoryPin {
     records: Arc<Map>,
-    delay: Duration,
-    age: Duration,
+    is_written: bool,
     rewrite: Option<Rewrite>,
 }
 
@@ -65,9 +63,12 @@ impl MemoryPins {
         }
     }
 
-    /// Lets time pass. Returns whether a rewrite has happened.
-    pub(super) fn advance(&mut self, elapsed: Duration) -> bool {
-        self.by_id.values_mut().for_each(|pin| pin.age += elapsed);
+    pub(super) fn note_checkpoint(&mut self) {
+        self.by_id.values_mut().for_each(|pin| pin.is_written = true);
+    }
+
+    /// Does the waiting rewrites, if the node allows them. Returns whether one has happened.
+    pub(super) fn rewrite(&mut self) -> bool {
         let waiting = Vec::from_iter(self.by_id.values_mut().filter(|pin| pin.rewrite == Some(Rewrite::Waiting)));
         if waiting.is_empty()
             || distinct_bytes(waiting.iter().flat_map(|pin| copies(&pin.records))) > self.copy_bytes_max
@@ -79,7 +80,7 @@ impl MemoryPins {
     }
 
     pub(super) fn written(&self, id: &PinId) -> Option<StoreSnapshot> {
-        let pin = self.by_id.get(id).filter(|pin| pin.age > pin.delay)?;
+        let pin = self.by_id.get(id).filter(|pin| pin.is_written)?;
         let mut filters = SlotFilters::default();
         for (key, value) in pin.records.iter() {
             filters.note_put(key, value);
@@ -111,21 +112,22 @@ impl MemoryPins {
         }
         for (ids, bytes) in spaces {
             ids.into_iter().for_each(|id| costs.by_pin.entry(id.clone()).or_default().push(costs.spaces.len()));
-            costs.spaces.push(HeldSpace { bytes, is_written: true });
+            costs.spaces.push(bytes);
         }
         costs
     }
 }
 
 impl Disk {
-    pub(super) fn pin(&mut self, id: PinId, newer: &[Batch], delay: Duration) {
+    pub(super) fn pin(&mut self, id: PinId, newer: &[Batch]) {
         // Only a limited disk writes its pins, and with them the changes in memory.
-        let layers = if self.volume.is_some() { newer } else { &[] };
+        let submitted = self.queue.iter().flat_map(|queued| &queued.batches).rev().map(Arc::as_ref);
+        let layers = newer.iter().chain(submitted).filter(|_| self.volume.is_some());
         let range = group_range(id.group);
         let intact = MemorySnapshot { spaces: self.spaces.clone(), unreadable: Vec::new() };
-        let state = records_through(layers.iter(), &intact, Space::State, &range.start, &range.end, Direction::Forward);
+        let state = records_through(layers, &intact, Space::State, &range.start, &range.end, Direction::Forward);
         let records = Arc::new(state.flatten().filter_map(|record| Some((record.key, record.value?))).collect());
-        self.pins.by_id.insert(id, MemoryPin { records, delay, age: Duration::ZERO, rewrite: None });
+        self.pins.by_id.insert(id, MemoryPin { records, is_written: false, rewrite: None });
         self.note_change();
     }
 

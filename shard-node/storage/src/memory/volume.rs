@@ -66,12 +66,12 @@ impl MemoryDisk {
         disk.measure();
     }
 
-    /// Lets time pass on a limited disk, so that checkpoints and pins become due.
+    /// Lets time pass on a limited disk, so that checkpoints and rewrites become due.
     pub fn advance(&self, elapsed: Duration) {
         let mut disk = self.lock();
         let Some(volume) = &mut disk.volume else { return };
         volume.since_checkpoint += elapsed;
-        if disk.pins.advance(elapsed) {
+        if disk.pins.rewrite() {
             disk.note_change();
         }
         disk.measure();
@@ -158,7 +158,7 @@ impl Disk {
                 state_bytes: distinct_bytes(copies(state)) + bytes(Space::Meta),
                 log_bytes: bytes(Space::Log) + bytes(Space::Annotations),
                 certificate_bytes: bytes(Space::Certificates),
-                pinned_bytes: volume.pin_costs.written_bytes(),
+                pinned_bytes: volume.pin_costs.bytes(),
             };
         }
         volume.is_full = reserve::is_full(volume.available_bytes(), volume.limits().reserve_bytes, volume.is_full);

@@ -82,6 +82,11 @@ impl Driver {
         self.store.as_mut().expect("the store must be open")
     }
 
+    /// The last step that has ended, and the last one whose deferred changes are known to be durable.
+    pub(super) fn steps(&self) -> (u64, u64) {
+        (self.step, self.durable.deferred)
+    }
+
     /// Opens the store without reading from it.
     pub(super) fn open(&mut self) -> Outcome {
         let (sender, completions) = channel();

@@ -28,8 +28,10 @@ struct Scenario<'a> {
     keys: u32,
     /// Values have fewer than 2 to this power bytes.
     value_bits: u32,
-    /// The state at each pin. A crash may lose a new pin, or bring a released one back.
+    /// The state at each pin. A crash may bring a released one back.
     pins: BTreeMap<PinId, Records>,
+    /// The pins that were not released, and the last step before each.
+    held_pins: BTreeMap<PinId, u64>,
     has_splits: bool,
     /// The child of the pending fork. Nothing may access it.
     child: Option<u64>,
@@ -51,6 +53,7 @@ fn play(driver: &mut Driver, has_splits: bool) {
         keys: 1 << driver.random.u32(3..10),
         value_bits: driver.random.u32(7..15),
         pins: BTreeMap::new(),
+        held_pins: BTreeMap::new(),
         has_splits,
         child: None,
         driver,
@@ -73,12 +76,24 @@ fn play(driver: &mut Driver, has_splits: bool) {
 }
 
 impl Scenario<'_> {
+    /// A crash may lose a pin only together with the deferred changes after it, or if the disk had no room for it.
+    fn start(&mut self) -> Outcome {
+        self.driver.start()?;
+        let (_, durable_step) = self.driver.steps();
+        self.held_pins.retain(|id, step| {
+            let is_found = self.driver.store().written_pin(id).is_some();
+            assert!(is_found || durable_step <= *step || with_disk(|disk| disk.was_ever_full()), "{id:?} is lost");
+            is_found
+        });
+        Ok(())
+    }
+
     fn run_process(&mut self) -> Outcome {
         // This fault hits the recovery.
         if self.driver.random.u32(..4) == 0 {
             self.inject_fault();
         }
-        self.driver.start()?;
+        self.start()?;
 
         let most_steps = 1 << self.driver.random.u32(1..8);
         for _ in 0..self.driver.random.u32(..most_steps) {
@@ -91,6 +106,7 @@ impl Scenario<'_> {
                 80..83 => self.replace_pin()?,
                 83..87 => self.inject_fault(),
                 87..95 if self.has_splits => self.split()?,
+                98.. => self.add_pins()?,
                 _ => {}
             }
         }
@@ -225,26 +241,42 @@ impl Scenario<'_> {
     fn replace_pin(&mut self) -> Outcome {
         let group = GroupId(self.driver.random.u64(1..=self.groups));
         self.check_and_release_pins(group)?;
+        self.pin(group);
+        Ok(())
+    }
 
+    fn add_pins(&mut self) -> Outcome {
+        for _ in 0..self.driver.random.u32(1..12) {
+            let group = GroupId(self.driver.random.u64(1..=self.groups));
+            self.pin(group);
+            self.write()?;
+        }
+        Ok(())
+    }
+
+    fn pin(&mut self, group: GroupId) {
         let id = PinId { group, label: self.pins.len().to_string().into() };
         self.pins.insert(id.clone(), self.driver.model.records(Space::State).clone());
-        self.driver.store().pin(id, std::time::Duration::ZERO);
-        Ok(())
+        self.held_pins.insert(id.clone(), self.driver.steps().0);
+        self.driver.store().pin(id);
     }
 
     /// The snapshots must stay readable after their pins are gone.
     fn check_and_release_pins(&mut self, group: GroupId) -> Outcome {
         let snapshots = self.driver.store().pins(group);
         self.driver.store().unpin(group, None);
-        for (id, snapshot) in snapshots {
+        self.held_pins.retain(|id, _| id.group != group);
+        if !snapshots.is_empty() {
             self.driver.idle(IDLE_AFTER / 4)?;
+        }
+        for (id, snapshot) in snapshots {
             check_walk(&snapshot, &self.pins[&id], Space::State, &group_range(group), Direction::Forward)?;
         }
         Ok(())
     }
 
     fn settle(&mut self) -> Outcome {
-        self.driver.start()?;
+        self.start()?;
         for group in 1..=self.groups {
             self.check_and_release_pins(GroupId(group))?;
         }

@@ -216,12 +216,12 @@ impl Backend for MirroredBackend {
         self.process.enter().queued_bytes()
     }
 
-    fn pin(&mut self, id: PinId, newer: Vec<Batch>, delay: Duration) {
-        self.process.enter_mut().pin(id, newer, delay);
+    fn pin(&mut self, id: PinId, newer: Vec<Batch>) {
+        self.process.enter_mut().pin(id, newer);
     }
 
-    fn pin_room(&self) -> PinRoom {
-        self.process.enter().pin_room()
+    fn pin_room(&self, newer_bytes: u64) -> PinRoom {
+        self.process.enter().pin_room(newer_bytes)
     }
 
     fn pin_costs(&self) -> Arc<PinCosts> {

@@ -4,7 +4,7 @@
 //! `STORAGE_SCENARIO=full-disk` forces one.
 
 use super::driver::Driver;
-use super::{faults, full_disk, snapshots, steady};
+use super::{faults, full_disk, pins, snapshots, steady};
 use crate::os::simulated::machine::{Machine, os};
 use fulcrum_test_support::Rng;
 use fulcrum_types::Mono;
@@ -20,6 +20,7 @@ enum Scenario {
     Flood,
     Splits,
     Snapshots,
+    Pins,
 }
 
 impl Scenario {
@@ -31,6 +32,7 @@ impl Scenario {
             2..22 => Self::FullDisk,
             22..72 => Self::Splits,
             72..92 => Self::Snapshots,
+            92..102 => Self::Pins,
             _ => Self::Faults,
         }
     }
@@ -41,6 +43,7 @@ impl Scenario {
             Self::Faults => faults::run,
             Self::Splits => faults::run_with_splits,
             Self::Snapshots => snapshots::run,
+            Self::Pins => pins::run,
             Self::FullDisk => full_disk::run,
             Self::Overwrites => steady::run_overwrites,
             Self::Flood => steady::run_flood,
@@ -56,15 +59,21 @@ impl Scenario {
     }
 }
 
-const SHORT_SEARCH: [(Scenario, Range<u64>); 4] =
-    [(Scenario::FullDisk, 3..4), (Scenario::Faults, 4..12), (Scenario::Splits, 0..4), (Scenario::Snapshots, 0..4)];
-const LONG_SEARCH: [(Scenario, Range<u64>); 6] = [
+const SHORT_SEARCH: [(Scenario, Range<u64>); 5] = [
+    (Scenario::Pins, 0..1),
+    (Scenario::FullDisk, 3..4),
+    (Scenario::Faults, 4..12),
+    (Scenario::Splits, 0..4),
+    (Scenario::Snapshots, 0..4),
+];
+const LONG_SEARCH: [(Scenario, Range<u64>); 7] = [
     (Scenario::Overwrites, 0..1),
     (Scenario::Flood, 1..2),
     (Scenario::FullDisk, 3..7),
     (Scenario::Faults, 2..40),
     (Scenario::Splits, 0..20),
     (Scenario::Snapshots, 0..20),
+    (Scenario::Pins, 0..6),
 ];
 /// The seeds that have found bugs.
 const REGRESSIONS: [(Scenario, u64); 2] = [(Scenario::FullDisk, 7_913), (Scenario::FullDisk, 23_443)];

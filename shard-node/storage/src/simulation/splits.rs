@@ -104,12 +104,12 @@ fn start_with_pin() -> Driver {
     let mut driver = start(64 * 1024, 1024 * MIB);
     (0..20).for_each(|_| write(&mut driver, 1, 50));
     driver.idle(10 * IDLE_AFTER).unwrap();
-    driver.store().pin(PinId { group: GroupId(1), label: "cut".into() }, Duration::ZERO);
+    driver.store().pin(PinId { group: GroupId(1), label: "cut".into() });
     driver
 }
 
 fn pinned_percent(driver: &mut Driver, total_bytes: u64) -> u64 {
-    100 * driver.store().pin_costs().written_bytes() / total_bytes
+    100 * driver.store().pin_costs().bytes() / total_bytes
 }
 
 #[test]

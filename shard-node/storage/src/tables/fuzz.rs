@@ -47,7 +47,7 @@ pub fn read_manifest(input: &[u8]) -> bool {
     let sequences = [input.to_vec(), compress_delta(input)].map(Bytes::from);
     let Some(manifest) = sequences.into_iter().find_map(Manifest::decode) else { return false };
 
-    for tree in manifest.pins.values().chain([&manifest.trees]).flat_map(|trees| trees.values()) {
+    for tree in manifest.pins().values().chain([&manifest.trees]).flat_map(|trees| trees.values()) {
         let merged_runs: usize = tree.merges().map(|output| tree.merge_inputs(output).len()).sum();
         assert!(merged_runs.max(tree.first_mergeable_run(|_| false)) <= tree.runs().len().pow(2));
         assert!(tree.tables().all(|table| table.bytes() <= tree.bytes()));

@@ -12,9 +12,9 @@ mod log;
 
 pub(super) use delta::Delta;
 
-use super::Trees;
 use super::block::decompress;
 use super::file::FileSummary;
+use super::{Trees, files_of};
 use crate::directory::Directory;
 use crate::error::StorageError;
 use crate::os::{OpenMode, os, scaled};
@@ -24,9 +24,10 @@ use bytes::Bytes;
 use fulcrum_types::codec;
 use log::DeltaLog;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
 
 const NAME: &str = "checkpoint";
 /// The deltas of the root move to the log above this size. Most edits thus need no sync of the log.
@@ -42,11 +43,27 @@ pub(crate) struct Manifest {
     /// By number.
     pub(crate) files: BTreeMap<u64, FileSummary>,
     pub(crate) trees: Trees,
-    /// The trees of each pin. Merges do not change them.
-    pub(crate) pins: BTreeMap<PinId, Trees>,
+    /// The trees of each pin. Copies share them, so that the work of a merge does not depend on their number.
+    pub(super) pins: Arc<BTreeMap<PinId, Trees>>,
+    /// Caches the files of `pins`.
+    pub(super) pinned_files: Arc<OnceLock<BTreeSet<u64>>>,
 }
 
 impl Manifest {
+    pub(crate) fn pins(&self) -> &BTreeMap<PinId, Trees> {
+        &self.pins
+    }
+
+    pub(crate) fn pins_mut(&mut self) -> &mut BTreeMap<PinId, Trees> {
+        self.pinned_files = Arc::default();
+        Arc::make_mut(&mut self.pins)
+    }
+
+    /// Whether a pin has a table in this file.
+    pub(crate) fn is_pinned(&self, file: u64) -> bool {
+        self.pinned_files.get_or_init(|| self.pins.values().flat_map(files_of).collect()).contains(&file)
+    }
+
     /// The path of the root.
     pub(crate) fn path(directory: &Directory) -> PathBuf {
         directory.file(NAME)

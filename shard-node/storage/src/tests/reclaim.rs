@@ -130,7 +130,7 @@ fn a_pin_survives_merges_and_crashes_until_it_is_released() {
     store.delete(Space::State, key(GONE, 0));
     store.deferring(|store| store.put(Space::State, key(GONE, RECORDS), "only in memory".into()));
     let id = PinId { group: GONE, label: "cut".into() };
-    let expected = content(&store.pin(id.clone(), Duration::ZERO));
+    let expected = content(&store.pin(id.clone()));
     for _ in 0..2 {
         overwrite(&mut store, &done, GONE, (0..2 * RECORDS).rev().map(|record| record % RECORDS));
         drop(store);
@@ -146,13 +146,13 @@ fn a_pin_survives_merges_and_crashes_until_it_is_released() {
 }
 
 #[test]
-fn a_pin_that_is_not_due_survives_merges_and_a_clean_stop() {
+fn a_pin_survives_a_clean_stop_before_its_checkpoint() {
     let content = |state: &StoreSnapshot| Vec::from_iter(state.range(Space::State, &[], &[]).map(Result::unwrap));
-    let (directory, mut store, done) = filled();
+    let (directory, mut store, _done) = filled();
     store.deferring(|store| store.put(Space::State, key(GONE, RECORDS), "only in memory".into()));
     let id = PinId { group: GONE, label: "cut".into() };
-    let expected = content(&store.pin(id.clone(), Duration::from_secs(3_600)));
-    overwrite(&mut store, &done, GONE, (0..2 * RECORDS).rev().map(|record| record % RECORDS));
+    let expected = content(&store.pin(id.clone()));
+    store.deferring(|store| store.delete(Space::State, key(GONE, RECORDS)));
     assert!(store.written_pin(&id).is_none());
     store.close().unwrap();
 

@@ -32,6 +32,9 @@ pub struct Response {
     /// For a linearizable read in cluster version 2: its `LastTransaction`, or a list with one for each page.
     #[prost(bytes = "bytes", tag = "4")]
     pub last_transactions: ::prost::bytes::Bytes,
+    /// For a poll: the `intents` of its `Answer::Changes`. Empty if they are unknown.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub intents: ::prost::bytes::Bytes,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProbeRequest {}

@@ -218,7 +218,7 @@ pub struct Write {
     /// `leaderless`: the causal context of the values that the write replaces.
     #[prost(bytes = "bytes", tag = "6")]
     pub context: ::prost::bytes::Bytes,
-    #[prost(oneof = "write::Mutation", tags = "3, 4, 5, 7")]
+    #[prost(oneof = "write::Mutation", tags = "3, 4, 5, 7, 8")]
     pub mutation: ::core::option::Option<write::Mutation>,
 }
 /// Nested message and enum types in `Write`.
@@ -252,6 +252,18 @@ pub mod write {
         /// A condition: the counter must have at least this value after the increment. Not in `leaderless` keyspaces.
         #[prost(sint64, optional, tag = "3")]
         pub at_least: ::core::option::Option<i64>,
+        /// Like `at_least`, but the upper bound. It needs cluster version 3.
+        #[prost(sint64, optional, tag = "4")]
+        pub at_most: ::core::option::Option<i64>,
+    }
+    /// See Kv.Append. `key` is the prefix, and can occur in several writes of a request. The write has no condition.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Append {
+        #[prost(bytes = "bytes", tag = "1")]
+        pub value: ::prost::bytes::Bytes,
+        /// Time to live in milliseconds. 0 means that the value never expires.
+        #[prost(uint64, tag = "2")]
+        pub ttl_ms: u64,
     }
     /// Extends the expiry of a value, and never shortens it. The write needs the condition `version`. Value and version
     /// stay the same, and watches report nothing. Not in `async` and `leaderless` keyspaces.
@@ -272,11 +284,13 @@ pub mod write {
         /// Not allowed in transactions.
         #[prost(message, tag = "7")]
         Renew(Renew),
+        #[prost(message, tag = "8")]
+        Append(Append),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WriteOutcome {
-    #[prost(oneof = "write_outcome::Outcome", tags = "1, 2, 3, 4, 5, 6")]
+    #[prost(oneof = "write_outcome::Outcome", tags = "1, 2, 3, 4, 5, 6, 7")]
     pub outcome: ::core::option::Option<write_outcome::Outcome>,
 }
 /// Nested message and enum types in `WriteOutcome`.
@@ -294,6 +308,9 @@ pub mod write_outcome {
         /// Current version of the key, if it has a value.
         #[prost(uint64, optional, tag = "1")]
         pub current_version: ::core::option::Option<u64>,
+        /// If a bound has refused an increment: see Incremented.
+        #[prost(uint64, tag = "2")]
+        pub expires_at_ms: u64,
     }
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
     pub struct Stored {
@@ -312,6 +329,20 @@ pub mod write_outcome {
         /// The counter after the increment. In `leaderless`, it lacks increments that the replica has not received yet.
         #[prost(sint64, tag = "2")]
         pub value: i64,
+        /// When the counter expires, in milliseconds since the Unix epoch. 0 means never. Always 0 before cluster version 3.
+        #[prost(uint64, tag = "3")]
+        pub expires_at_ms: u64,
+    }
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Appended {
+        #[prost(uint64, tag = "1")]
+        pub version: u64,
+        /// The integer part that the group has chosen.
+        #[prost(uint64, tag = "2")]
+        pub number: u64,
+        /// The encoding of that part. The key is the prefix, followed by these bytes.
+        #[prost(bytes = "bytes", tag = "3")]
+        pub suffix: ::prost::bytes::Bytes,
     }
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
     pub struct NotIncremented {
@@ -338,6 +369,8 @@ pub mod write_outcome {
         /// Only servers exchange this outcome. Writes fail with `TOO_MANY_SIBLINGS` instead.
         #[prost(message, tag = "6")]
         TooManySiblings(TooManySiblings),
+        #[prost(message, tag = "7")]
+        Appended(Appended),
     }
 }
 /// Details of an error. They are part of the gRPC status details and of batch and pipeline responses.
@@ -903,6 +936,9 @@ pub enum StalenessBasis {
     /// `sync`: the backup's read lease was still valid after the get was evaluated, and no pending entry could change its
     /// keys. The proof covers only these keys. The receipt's index can precede acknowledged writes of other keys.
     ReadLease = 6,
+    /// The client's own copy has answered, and a response of Kv.Mirror has proved its age. The receipt names no group,
+    /// replica or position.
+    Mirror = 7,
 }
 impl StalenessBasis {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -918,6 +954,7 @@ impl StalenessBasis {
             Self::Quorum => "STALENESS_BASIS_QUORUM",
             Self::Repair => "STALENESS_BASIS_REPAIR",
             Self::ReadLease => "STALENESS_BASIS_READ_LEASE",
+            Self::Mirror => "STALENESS_BASIS_MIRROR",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -930,6 +967,7 @@ impl StalenessBasis {
             "STALENESS_BASIS_QUORUM" => Some(Self::Quorum),
             "STALENESS_BASIS_REPAIR" => Some(Self::Repair),
             "STALENESS_BASIS_READ_LEASE" => Some(Self::ReadLease),
+            "STALENESS_BASIS_MIRROR" => Some(Self::Mirror),
             _ => None,
         }
     }
@@ -1100,6 +1138,9 @@ pub struct ReadOptions {
     /// snapshot, and never fails with `NOT_WHOLE`.
     #[prost(bool, tag = "7")]
     pub allow_torn: bool,
+    /// A read that needs one of these groups fails at once with `GROUP_SILENT`. See `MirrorResponse.silent_groups`.
+    #[prost(uint64, repeated, tag = "8")]
+    pub silent_groups: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GetRequest {
@@ -1199,6 +1240,25 @@ pub struct IncrementRequest {
     pub ttl_ms: u64,
     #[prost(sint64, optional, tag = "8")]
     pub at_least: ::core::option::Option<i64>,
+    #[prost(sint64, optional, tag = "9")]
+    pub at_most: ::core::option::Option<i64>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AppendRequest {
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// It must contain a whole partition key.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub prefix: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub value: ::prost::bytes::Bytes,
+    /// Time to live in milliseconds. 0 means that the value never expires.
+    #[prost(uint64, tag = "4")]
+    pub ttl_ms: u64,
+    #[prost(message, optional, tag = "5")]
+    pub idempotency: ::core::option::Option<IdempotencyKey>,
+    #[prost(message, optional, tag = "6")]
+    pub session: ::core::option::Option<SessionToken>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WriteResponse {
@@ -1233,6 +1293,11 @@ pub struct BatchGetResponse {
     /// For the calls that continue a whole batch: after `has_more`, or with the keys whose values did not fit.
     #[prost(bytes = "bytes", tag = "3")]
     pub moment: ::prost::bytes::Bytes,
+    /// Set in the response that has a `moment`, if the read has a snapshot of its own. It cannot be read.
+    /// Pass it to KeepSnapshot every 60 s while the application consumes rows, and to EndSnapshot when it has all rows or
+    /// stops. Without that, it ends after 10 idle minutes.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub snapshot: ::prost::bytes::Bytes,
 }
 /// Nested message and enum types in `BatchGetResponse`.
 pub mod batch_get_response {
@@ -1352,6 +1417,11 @@ pub struct ScanPage {
     /// Number of keys in this page, also with `count_only`.
     #[prost(uint64, tag = "4")]
     pub count: u64,
+    /// Set on the first page of a call, if the read has a snapshot of its own. It cannot be read.
+    /// Pass it to KeepSnapshot every 60 s while the application consumes rows, and to EndSnapshot when it has all rows or
+    /// stops. Without that, it ends after 10 idle minutes.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub snapshot: ::prost::bytes::Bytes,
 }
 /// Nested message and enum types in `ScanPage`.
 pub mod scan_page {
@@ -1394,7 +1464,7 @@ pub struct DeleteRangeProgress {
     /// Number of keys that were deleted since the previous message.
     #[prost(uint64, tag = "1")]
     pub deleted: u64,
-    /// Number of keys that were left since the previous message, because they changed between the scan and the delete.
+    /// Number of keys that were left since the previous message, because they were written after the start.
     #[prost(uint64, tag = "2")]
     pub skipped: u64,
     /// Token to continue after this page. Empty at the end of the range.
@@ -1545,6 +1615,10 @@ pub struct WatchRequest {
     /// Also reports the renewals of values. Only allowed together with `until_snapshot`.
     #[prost(bool, tag = "8")]
     pub include_renewals: bool,
+    /// Omits the current values up to and including this key. Only allowed together with `include_current`. In a feed,
+    /// the values and puts then arrive in the order of their keys, without a gap.
+    #[prost(bytes = "bytes", tag = "9")]
+    pub current_after: ::prost::bytes::Bytes,
     /// If absent, all keys of the keyspace are watched.
     #[prost(oneof = "watch_request::Keys", tags = "2, 3")]
     pub keys: ::core::option::Option<watch_request::Keys>,
@@ -1581,7 +1655,8 @@ pub struct WatchResponse {
     /// Replicated time of the last log entry that was examined, in milliseconds since the Unix epoch. 0 if unknown.
     #[prost(uint64, tag = "6")]
     pub time_ms: u64,
-    /// Upper bound of how stale this progress is, in microseconds. Absent if it cannot be proved.
+    /// The messages so far have every write that was acknowledged this many microseconds before the router queued this
+    /// one. The bound covers `group`, or all groups in a message with `start`. Absent if it cannot be proved.
     #[prost(uint64, optional, tag = "7")]
     pub staleness_us: ::core::option::Option<u64>,
     /// The shard-node that answered.
@@ -1596,6 +1671,52 @@ pub struct WatchResponse {
     /// The watch has reached `until_snapshot`. This is its last message, and `start` continues after that snapshot.
     #[prost(bool, tag = "11")]
     pub ended: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MirrorRequest {
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// Empty means all keys of the keyspace.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub prefix: ::prost::bytes::Bytes,
+    /// The age that the copy should not exceed, in milliseconds. At least 1,000.
+    #[prost(uint64, tag = "3")]
+    pub max_stale_ms: u64,
+    /// The token of the last response that the client has applied. Without it, the router loads the prefix. That load has
+    /// every write that was acknowledged before this call.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub token: ::prost::bytes::Bytes,
+    /// For the metrics: the reads since the last response that memory has served within `max_stale_ms`.
+    #[prost(uint64, tag = "5")]
+    pub hits: u64,
+    /// The same for the reads that memory has served beyond that age.
+    #[prost(uint64, tag = "6")]
+    pub lowered: u64,
+    /// The same for the other reads.
+    #[prost(uint64, tag = "7")]
+    pub misses: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MirrorResponse {
+    /// Apply them in order. A row without `value` removes its key, which the copy may not have.
+    #[prost(message, repeated, tag = "1")]
+    pub rows: ::prost::alloc::vec::Vec<scan_page::Row>,
+    /// Opaque. Every router accepts it, also more than once.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub token: ::prost::bytes::Bytes,
+    /// With `rows`, the copy has every write that was acknowledged until this many microseconds after the client sent the
+    /// request. It is often negative. If it is absent, the previous proof still holds. Do not read a copy without a proof.
+    #[prost(sint64, optional, tag = "3")]
+    pub proven_us: ::core::option::Option<i64>,
+    /// The receipt of a read from the copy. The client adds `staleness_us`.
+    #[prost(message, optional, tag = "4")]
+    pub receipt: ::core::option::Option<Receipt>,
+    /// The options of a read that the copy cannot serve. Add no session token. The result is never older than the copy.
+    #[prost(message, optional, tag = "5")]
+    pub fallback: ::core::option::Option<ReadOptions>,
+    /// The groups that have not responded for 1 s. A client that may answer from an older copy passes them to its reads.
+    #[prost(uint64, repeated, tag = "6")]
+    pub silent_groups: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PipelineOp {
@@ -1612,7 +1733,7 @@ pub struct PipelineOp {
     /// Absent in the first attempt of a call.
     #[prost(message, optional, boxed, tag = "11")]
     pub history: ::core::option::Option<::prost::alloc::boxed::Box<CallHistory>>,
-    #[prost(oneof = "pipeline_op::Op", tags = "2, 3, 4, 7, 8, 9, 10, 12")]
+    #[prost(oneof = "pipeline_op::Op", tags = "2, 3, 4, 7, 8, 9, 10, 12, 13")]
     pub op: ::core::option::Option<pipeline_op::Op>,
 }
 /// Nested message and enum types in `PipelineOp`.
@@ -1637,6 +1758,8 @@ pub mod pipeline_op {
         Scan(super::ScanRequest),
         #[prost(message, tag = "12")]
         WriteLock(super::WriteLockRequest),
+        #[prost(message, tag = "13")]
+        Append(super::AppendRequest),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1744,7 +1867,7 @@ pub mod kv_client {
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
     /// Reads and writes. Routers serve this API for every key. A shard-node serves it for the groups that it has replicas
-    /// of, and rejects batches, scans and watches.
+    /// of, and rejects batches, scans, watches and mirrors.
     #[derive(Debug, Clone)]
     pub struct KvClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -1925,6 +2048,26 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("fulcrum.v1.Kv", "Increment"));
             crate::wire::unary::call(&mut self.inner, req, path, codec).await
         }
+        /// Stores a value under the prefix and one more integer part, which the group chooses. A reader that has seen an
+        /// appended key never finds a new one before it. It needs an ordered mode and cluster version 3.
+        pub async fn append(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AppendRequest>,
+        ) -> std::result::Result<tonic::Response<super::WriteResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static("/fulcrum.v1.Kv/Append");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("fulcrum.v1.Kv", "Append"));
+            crate::wire::unary::call(&mut self.inner, req, path, codec).await
+        }
         /// Reads many keys. Each key has its own result. At `linearizable`, the values show no part of a transaction.
         pub async fn batch_get(
             &mut self,
@@ -1994,8 +2137,9 @@ pub mod kv_client {
             self.inner.server_streaming(req, path, codec).await
         }
         /// Deletes the keys of a range, page by page. It is not atomic. It deletes every key that existed at its start and was
-        /// not written since. Each message contains a token to resume from, at any router. It needs the rights `read` and
-        /// `write`. The router applies `grpc-timeout` to each page. An error concerns the keys that no message has reported.
+        /// not written since. Except in `leaderless`, it spares every write that began after its first message, also after a
+        /// resumption. Each message contains a token to resume from, at any router. It needs the rights `read` and `write`.
+        /// The router applies `grpc-timeout` to each page. An error concerns the keys that no message has reported.
         pub async fn delete_range(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteRangeRequest>,
@@ -2129,6 +2273,27 @@ pub mod kv_client {
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("fulcrum.v1.Kv", "Watch"));
             self.inner.server_streaming(req, path, codec).await
+        }
+        /// Returns what a local copy of a prefix lacks, and proves how old the copy then is. Call it in a loop, one call at a
+        /// time and without a pause. The router waits up to 750 ms for changes. After an error with the action `FIX_REQUEST`,
+        /// drop the copy and the token. It needs the right `read`, an ordered mode, and cluster version 3.
+        pub async fn mirror(
+            &mut self,
+            request: impl tonic::IntoRequest<super::MirrorRequest>,
+        ) -> std::result::Result<tonic::Response<super::MirrorResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::wire::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static("/fulcrum.v1.Kv/Mirror");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("fulcrum.v1.Kv", "Mirror"));
+            crate::wire::unary::call(&mut self.inner, req, path, codec).await
         }
         /// Executes many small operations on one stream. This is the fastest way to use the API. Responses arrive in any order
         /// and are matched by id. Only routers serve it.
@@ -2298,6 +2463,12 @@ pub mod kv_server {
             &self,
             request: tonic::Request<super::IncrementRequest>,
         ) -> std::result::Result<tonic::Response<super::WriteResponse>, tonic::Status>;
+        /// Stores a value under the prefix and one more integer part, which the group chooses. A reader that has seen an
+        /// appended key never finds a new one before it. It needs an ordered mode and cluster version 3.
+        async fn append(
+            &self,
+            request: tonic::Request<super::AppendRequest>,
+        ) -> std::result::Result<tonic::Response<super::WriteResponse>, tonic::Status>;
         /// Reads many keys. Each key has its own result. At `linearizable`, the values show no part of a transaction.
         async fn batch_get(
             &self,
@@ -2334,8 +2505,9 @@ pub mod kv_server {
             + std::marker::Send
             + 'static;
         /// Deletes the keys of a range, page by page. It is not atomic. It deletes every key that existed at its start and was
-        /// not written since. Each message contains a token to resume from, at any router. It needs the rights `read` and
-        /// `write`. The router applies `grpc-timeout` to each page. An error concerns the keys that no message has reported.
+        /// not written since. Except in `leaderless`, it spares every write that began after its first message, also after a
+        /// resumption. Each message contains a token to resume from, at any router. It needs the rights `read` and `write`.
+        /// The router applies `grpc-timeout` to each page. An error concerns the keys that no message has reported.
         async fn delete_range(
             &self,
             request: tonic::Request<super::DeleteRangeRequest>,
@@ -2387,6 +2559,13 @@ pub mod kv_server {
             &self,
             request: tonic::Request<super::WatchRequest>,
         ) -> std::result::Result<tonic::Response<Self::WatchStream>, tonic::Status>;
+        /// Returns what a local copy of a prefix lacks, and proves how old the copy then is. Call it in a loop, one call at a
+        /// time and without a pause. The router waits up to 750 ms for changes. After an error with the action `FIX_REQUEST`,
+        /// drop the copy and the token. It needs the right `read`, an ordered mode, and cluster version 3.
+        async fn mirror(
+            &self,
+            request: tonic::Request<super::MirrorRequest>,
+        ) -> std::result::Result<tonic::Response<super::MirrorResponse>, tonic::Status>;
         /// Server streaming response type for the Pipeline method.
         type PipelineStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<
@@ -2439,7 +2618,7 @@ pub mod kv_server {
         >;
     }
     /// Reads and writes. Routers serve this API for every key. A shard-node serves it for the groups that it has replicas
-    /// of, and rejects batches, scans and watches.
+    /// of, and rejects batches, scans, watches and mirrors.
     #[derive(Debug)]
     pub struct KvServer<T> {
         inner: Arc<T>,
@@ -2716,6 +2895,49 @@ pub mod kv_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = IncrementSvc(inner);
+                        let codec = crate::wire::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = crate::wire::unary::serve(&mut grpc, method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/fulcrum.v1.Kv/Append" => {
+                    #[allow(non_camel_case_types)]
+                    struct AppendSvc<T: Kv>(pub Arc<T>);
+                    impl<T: Kv> tonic::server::UnaryService<super::AppendRequest>
+                    for AppendSvc<T> {
+                        type Response = super::WriteResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AppendRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Kv>::append(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AppendSvc(inner);
                         let codec = crate::wire::codec::Codec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -3124,6 +3346,49 @@ pub mod kv_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/fulcrum.v1.Kv/Mirror" => {
+                    #[allow(non_camel_case_types)]
+                    struct MirrorSvc<T: Kv>(pub Arc<T>);
+                    impl<T: Kv> tonic::server::UnaryService<super::MirrorRequest>
+                    for MirrorSvc<T> {
+                        type Response = super::MirrorResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::MirrorRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Kv>::mirror(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = MirrorSvc(inner);
+                        let codec = crate::wire::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = crate::wire::unary::serve(&mut grpc, method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -6850,7 +7115,8 @@ pub struct CommitRequest {
     pub reads: ::prost::alloc::vec::Vec<commit_request::CheckedRead>,
     #[prost(message, repeated, tag = "4")]
     pub conditions: ::prost::alloc::vec::Vec<commit_request::KeyCondition>,
-    /// Each key may occur only once. The group of the first key is the home group, which keeps the outcome.
+    /// Each key may occur only once. The group of the first key is the home group, which keeps the outcome. Appends must
+    /// have the keyspace and the partition key of the first write, so list them first.
     #[prost(message, repeated, tag = "5")]
     pub writes: ::prost::alloc::vec::Vec<commit_request::KeyWrite>,
     #[prost(message, optional, tag = "6")]
@@ -6910,7 +7176,7 @@ pub mod commit_request {
     pub struct KeyWrite {
         #[prost(string, tag = "1")]
         pub keyspace: ::prost::alloc::string::String,
-        /// The write's condition and an increment's `at_least` are treated like those in `CommitRequest.conditions`.
+        /// The write's condition and an increment's bounds are treated like those in `CommitRequest.conditions`.
         #[prost(message, optional, tag = "2")]
         pub write: ::core::option::Option<super::Write>,
     }
@@ -6938,6 +7204,9 @@ pub mod commit_response {
         /// that voted at once, and 2 if the home group voted last.
         #[prost(uint32, tag = "2")]
         pub rounds: u32,
+        /// The key of each append, in the order of the request.
+        #[prost(bytes = "bytes", repeated, tag = "3")]
+        pub appended_keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
     }
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
     pub struct ConditionFailed {
@@ -7045,6 +7314,9 @@ pub mod transaction_outcome_response {
         pub group: u64,
         #[prost(uint64, tag = "3")]
         pub version: u64,
+        /// In the home group of a transaction with appends: the number of the first one. Each further one has the next.
+        #[prost(uint64, optional, tag = "4")]
+        pub first_appended: ::core::option::Option<u64>,
     }
     #[derive(
         Clone,

@@ -27,7 +27,7 @@ impl CoalescedRequest {
 
         let has_room = writes.len() < OPERATIONS_MAX && self.written_bytes + bytes_of(&write.op) <= BYTES_MAX;
         let has_same_options = self.request.until == until && first.quorum == write.quorum;
-        has_room && has_same_options && !self.writes_key(slot, &write.op.key)
+        has_room && has_same_options && (write.op.mutation.is_append() || !self.writes_key(slot, &write.op.key))
     }
 
     fn writes_key(&self, slot: Slot, key: &[u8]) -> bool {

@@ -12,7 +12,8 @@ fn origin(applied: LogPosition) -> Origin {
         map_version: Default::default(),
         time: Default::default(),
         polled_at: Default::default(),
-        staleness: None,
+        fresh_as_of: None,
+        proven: None,
         received: Instant::now(),
     }
 }
@@ -41,7 +42,8 @@ fn change(index: u64, ordinal: u32, key: String) -> Change {
 
 /// Answers a poll like a node that has applied `applied` entries. Each entry has 2 changes, and each 37th a split.
 fn poll(after: Cursor, selection: &Selection, applied: u64) -> WatchPage {
-    let mut page = WatchPage { changes: Vec::new(), reached: after, split: None, origin: origin(at(applied)) };
+    let mut page =
+        WatchPage { changes: Vec::new(), reached: after, split: None, origin: origin(at(applied)), intents: None };
     for index in after.position.index.0..=applied {
         if index % 37 == 0 && index > after.position.index.0 {
             let split = Split { child: GroupId(2), slots: SlotSet::ALL, position: at(0) };
@@ -66,7 +68,7 @@ struct Client {
 
 impl Client {
     fn new(fan_out: &mut FanOut, selection: Selection) -> Self {
-        let subscriber = Subscriber::new(&selection);
+        let subscriber = Subscriber::new(&selection, false);
         fan_out.join(subscriber.clone());
         Self { selection, subscriber, cursor: Cursor::behind(at(0)), is_idle: false, changes: Vec::new(), splits: 0 }
     }
@@ -136,7 +138,7 @@ fn every_member_gets_its_changes_once_despite_evictions_resumes_and_failovers() 
                 0 => {
                     let reached = applied - rng.below(3).min(applied);
                     cache.push_back(Arc::new(poll(in_flight.0, &in_flight.1, reached)));
-                    fan_out.publish(&cache[cache.len() - 1]).unwrap();
+                    fan_out.publish(&cache[cache.len() - 1], None).unwrap();
                     in_flight = fan_out.next_poll();
                 }
                 1..=3 if client.take_wakeup() => client.step(&mut fan_out, applied, &mut rng),
@@ -167,7 +169,7 @@ fn a_page_wakes_only_the_members_that_select_one_of_its_keys() {
         (0..1_000).map(|key| Client::new(&mut fan_out, Selection::Key(format!("{key}").into()))).collect();
     let (cursor, union) = fan_out.next_poll();
     assert!(clients.iter().all(Client::take_wakeup));
-    fan_out.publish(&Arc::new(poll(cursor, &union, 1))).unwrap();
+    fan_out.publish(&Arc::new(poll(cursor, &union, 1)), None).unwrap();
     assert!((0..clients.len()).filter(|key| clients[*key].take_wakeup()).eq([7, 8]));
     assert!(matches!(clients[7].read(&mut fan_out), Lookup::Behind(_)), "no cache keeps the page");
     assert!(matches!(clients[9].read(&mut fan_out), Lookup::Page(page) if page.reached.position == at(1)));
@@ -182,7 +184,7 @@ fn a_member_that_joins_during_a_poll_waits_for_the_next_one() {
 
     // The first entry changes key 7, but the poll in flight has not asked for that key.
     let page = Arc::new(poll(cursor, &union, 1));
-    fan_out.publish(&page).unwrap();
+    fan_out.publish(&page, None).unwrap();
     assert!(matches!(late.read(&mut fan_out), Lookup::Joining), "the watch skips a change");
     fan_out.next_poll();
     assert!(matches!(late.read(&mut fan_out), Lookup::Behind(after) if after == late.cursor));
@@ -203,8 +205,14 @@ fn a_member_that_fills_the_pages_leaves_the_polls_even_if_it_never_reads() {
     let narrow = Client::new(&mut fan_out, Selection::Key("1".into()));
     fan_out.next_poll();
     let changes = (0..1_000).map(|ordinal| change(1, ordinal, ordinal.to_string())).collect();
-    let page = Arc::new(WatchPage { changes, reached: Cursor::behind(at(1)), split: None, origin: origin(at(2)) });
-    fan_out.publish(&page).unwrap();
+    let page = Arc::new(WatchPage {
+        changes,
+        reached: Cursor::behind(at(1)),
+        split: None,
+        origin: origin(at(2)),
+        intents: None,
+    });
+    fan_out.publish(&page, None).unwrap();
     assert!(!fan_out.next_poll().1.matches(b"2"));
     assert!(matches!(broad.read(&mut fan_out), Lookup::Bulk));
     assert!(matches!(narrow.read(&mut fan_out), Lookup::Page(page) if page.changes.len() == 1));
@@ -215,7 +223,7 @@ fn the_pages_serve_no_cursor_of_another_history() {
     let mut fan_out = fan_out();
     let mut client = Client::new(&mut fan_out, Selection::Key("x".into()));
     let (_, union) = fan_out.next_poll();
-    fan_out.publish(&Arc::new(poll(Cursor::behind(at(40)), &union, 60))).unwrap();
+    fan_out.publish(&Arc::new(poll(Cursor::behind(at(40)), &union, 60)), None).unwrap();
     for index in [55, 65] {
         client.cursor = Cursor::behind(LogPosition::new(1, index));
         assert!(matches!(client.read(&mut fan_out), Lookup::Behind(cursor) if cursor == client.cursor));
@@ -232,8 +240,8 @@ fn a_subscription_ends_before_its_offsets_overflow() {
     let (_, union) = fan_out.next_poll();
     let page = |index| Arc::new(poll(Cursor::behind(at(index)), &union, index));
     let last = (1 << 31) - 1;
-    fan_out.publish(&page(last)).unwrap();
-    assert!(matches!(fan_out.publish(&page(last + 1)), Err(RequestError::Compacted { .. })));
+    fan_out.publish(&page(last), None).unwrap();
+    assert!(matches!(fan_out.publish(&page(last + 1), None), Err(RequestError::Compacted { .. })));
     assert!(fan_out.skip(&client.subscriber));
     assert_eq!(fan_out.cursor_of(&client.subscriber), Cursor::behind(at(last)));
 }

@@ -225,6 +225,10 @@ fn a_write_that_found_a_lock_is_sent_to_the_same_node_again_without_a_pause() {
         assert_eq!(next, Next::Send(NodeId(2)));
     }
     assert_eq!(write.out_of_time(), locked);
+
+    let mut of_pin = Attempts::new(group, RequestKind::Read(Level::Snapshot), 0);
+    let Next::Send(node) = of_pin.next(&view) else { panic!("a read begins at a replica") };
+    assert_eq!(of_pin.after(&view, node, rejected(locked.clone()), EARLY), Next::Fail(locked));
 }
 
 #[test]

@@ -68,15 +68,18 @@ impl<'a> RequestEffect<'a> {
         }
 
         // Only the first write of a key replaces its stored value.
-        let old_bytes = if self.replaced.contains_key(key) { 0 } else { found_bytes };
+        let old_bytes = if mutation.is_append() || self.replaced.contains_key(key) { 0 } else { found_bytes };
         let new_bytes = match mutation {
             Mutation::Put { value, .. } | Mutation::PutUntil { value, .. } | Mutation::PutKeepingExpiry { value } => {
                 (key.len() + value.len()) as u64
             }
+            Mutation::Append { value, .. } => (key.len() + fulcrum_types::append::SUFFIX_BYTES + value.len()) as u64,
             Mutation::Delete => 0,
-            Mutation::Increment { by, .. } if found_bytes == 0 => (key.len() + by.to_string().len()) as u64,
+            Mutation::Increment { by, .. } | Mutation::IncrementUpTo { by, .. } if found_bytes == 0 => {
+                (key.len() + by.to_string().len()) as u64
+            }
             // A counter grows to at most 20 bytes.
-            Mutation::Increment { .. } | Mutation::Renew { .. } => old_bytes,
+            Mutation::Increment { .. } | Mutation::IncrementUpTo { .. } | Mutation::Renew { .. } => old_bytes,
         };
 
         self.added_bytes += new_bytes.saturating_sub(old_bytes);

@@ -1,19 +1,17 @@
-//! The pins of whole reads. No client has asked for them or ends them, so they have limits of their own, and give way.
+//! The pins of whole reads. A client need not renew or end them, so they have limits of their own.
 //!
 //! A reader has *left* if its stream has ended or was cancelled. The client may still resume it, so the pin stays while
 //! there is room.
 
-use super::{Cuts, PinnedCut};
-use crate::kv::replica::invalid;
+use super::{Cuts, PinClass, PinnedCut, token_ids};
 use fulcrum_storage::{PinRoom, Store};
-use fulcrum_types::{CutId, CutRetention, RequestError};
+use fulcrum_types::cut::READ_KEEP_EVERY;
+use fulcrum_types::{CutId, CutPause, CutRetention, Mono};
 
-/// Maximum number of pins. A further one displaces the pin that was neither read nor renewed for the longest time.
-pub(crate) const READ_PINS_MAX: usize = 256;
+/// Maximum number of pins.
+pub(crate) const READ_PINS_MAX: usize = 512;
 /// Maximum number of those whose readers have all left.
 pub(crate) const LEFT_PINS_MAX: usize = 64;
-/// While memory is scarce, at most so many pins in use have changes in memory. The rest of it belongs to snapshots.
-const UNWRITTEN_PINS_MAX: usize = 4;
 
 impl PinnedCut {
     pub(crate) fn serves_whole_reads(&self) -> bool {
@@ -28,24 +26,19 @@ impl PinnedCut {
 
 impl Cuts {
     fn read_pins(&self) -> impl Iterator<Item = &PinnedCut> {
-        self.pins.iter().filter(|pin| pin.serves_whole_reads())
+        self.of_class(PinClass::WholeRead)
     }
 
-    /// Checks that the primary has memory for a further pin.
-    pub(super) fn check_read_room(&self, room: PinRoom) -> Result<(), RequestError> {
-        let unwritten = self.read_pins().filter(|pin| !pin.is_written && !pin.is_left()).count();
-        if room == PinRoom::Ample || (room == PinRoom::Scarce && unwritten < UNWRITTEN_PINS_MAX) {
-            return Ok(());
-        }
-        Err(invalid("other scans and snapshots use the memory of its primary".into()))
-    }
-
-    /// Returns whether the replica can take a further pin.
-    pub(super) fn make_read_room(&mut self, store: &mut Store) -> bool {
-        if self.read_pins().count() >= READ_PINS_MAX {
-            self.release_least_used(store);
-        }
-        store.pin_room() != PinRoom::LacksMemory
+    /// Returns the pin that gives way to a further read of the same access token: the least used one that no reader
+    /// renews. Otherwise, clients that abandon their reads without a word would prevent all others.
+    pub(super) fn unrenewed_read(&self, pause: &CutPause, now: Mono) -> Option<CutId> {
+        let is_renewed = |pin: &PinnedCut| {
+            pin.keep_applied_at.is_some_and(|at| at > pin.pinned_at && now < at + 2 * READ_KEEP_EVERY)
+        };
+        let tokens = token_ids(pause);
+        let own =
+            self.read_pins().filter(|pin| pin.pause.retention == pause.retention && pin.token_ids.is_subset(&tokens));
+        own.filter(|pin| !is_renewed(pin)).min_by_key(|pin| pin.kept_at).map(|pin| pin.pause.id)
     }
 
     /// Notes that these readers have left.
@@ -55,7 +48,9 @@ impl Cuts {
             pin.left.extend(pin.pause.readers.iter().filter(|reader| readers.binary_search(reader).is_ok()));
         }
         while self.read_pins().filter(|pin| pin.is_left()).count() > LEFT_PINS_MAX {
-            self.release_least_used(store);
+            let least_used = self.read_pins().filter(|pin| pin.is_left()).min_by_key(|pin| pin.kept_at);
+            let least_used = least_used.map(|pin| pin.pause.id);
+            self.release(store, |pin| Some(pin.pause.id) == least_used);
         }
         self.free_scarce_memory(store);
     }
@@ -66,11 +61,6 @@ impl Cuts {
         if self.read_pins().any(is_spare) && store.pin_room() != PinRoom::Ample {
             self.release(store, |pin| pin.serves_whole_reads() && is_spare(pin));
         }
-    }
-
-    fn release_least_used(&mut self, store: &mut Store) {
-        let least_used = self.read_pins().min_by_key(|pin| (!pin.is_left(), pin.kept_at)).map(|pin| pin.pause.id);
-        self.release(store, |pin| Some(pin.pause.id) == least_used);
     }
 }
 

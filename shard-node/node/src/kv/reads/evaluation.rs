@@ -45,6 +45,7 @@ impl LocalReplica {
             ReadKind::Query(Query::Changes(query)) => search::answer_poll(self, node, query, read.arrived)?,
             ReadKind::Query(Query::Count(_)) => unreachable!("the node turns a count into a scan"),
             ReadKind::Outcome(key, slot) => Ok(Answer::Outcome(self.machine.outcome(store, key, *slot)?)),
+            ReadKind::Pin(_) => unreachable!("the read path takes a pin itself"),
             ReadKind::Transactional(wanted) => match wanted.evaluate(self, store, tasks, read.arrived) {
                 Ok(answer) => Ok(Answer::Transaction(answer)),
                 Err(TransactionReadError::Rejected(error)) => Err(error),
@@ -174,12 +175,5 @@ impl LocalReplica {
 
 /// Returns the log index of the write request that had these outcomes, or `None` if none of its writes was applied.
 fn index_of(outcomes: &[WriteOutcome]) -> Option<Index> {
-    let versions = outcomes.iter().filter_map(|outcome| match outcome {
-        WriteOutcome::Applied { version, .. } | WriteOutcome::Incremented { version, .. } => Some(Index(version.0)),
-        WriteOutcome::ConditionFailed { .. }
-        | WriteOutcome::NotIncremented { .. }
-        | WriteOutcome::Stored { .. }
-        | WriteOutcome::TooManySiblings => None,
-    });
-    versions.max()
+    outcomes.iter().filter_map(WriteOutcome::written_version).max().map(|version| Index(version.0))
 }

@@ -7,7 +7,7 @@ use crate::log::ReplicatedLog;
 use bytes::Bytes;
 use foldhash::fast::RandomState;
 use fulcrum_storage::BYTES_PER_WORK;
-use fulcrum_types::{Command, Entry, Index, LogPosition, Part, Payload};
+use fulcrum_types::{Command, Entry, Index, LogPosition, Payload, append};
 use std::collections::{HashMap, VecDeque};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -62,9 +62,10 @@ impl DirtyKeys {
         applied: Index,
         last: LogPosition,
     ) -> bool {
-        self.decoded != last
-            || self.all_dirty_through > applied
-            || keys.into_iter().any(|key| self.newest_marks.contains_key(&xxh3_64(key)))
+        let has_mark = |key: &[u8]| self.newest_marks.contains_key(&xxh3_64(key));
+        // The entry of an append has only the prefix of its key.
+        let is_written = |key: &Bytes| has_mark(key) || append::prefix_of(key).is_some_and(has_mark);
+        self.decoded != last || self.all_dirty_through > applied || keys.into_iter().any(is_written)
     }
 
     /// Whether all decoded entries are applied.
@@ -77,24 +78,16 @@ impl DirtyKeys {
         let Payload::Command(bytes) = &entry.payload else { return };
 
         match Command::decode(bytes) {
-            Ok(Command::Write(requests)) => {
-                for op in requests.iter().flat_map(|request| &request.ops) {
-                    self.mark(&op.key);
+            // A transaction can commit before this replica has applied its prepare.
+            Ok(command @ (Command::Write(_) | Command::Transact { .. } | Command::Prepare { .. })) => {
+                for (key, _) in command.writes() {
+                    self.mark(key);
                 }
             }
-            Ok(Command::Transact { request, .. }) => self.mark_writes(&request.part),
-            // The transaction can commit before this replica has applied the prepare.
-            Ok(Command::Prepare { request, .. }) => self.mark_writes(&request.part),
             // A resolution changes only the keys of an earlier prepare, which have marks or intents.
             Ok(Command::Resolve(_) | Command::Close(_)) => {}
             Ok(Command::Forget(_) | Command::Cut(_) | Command::Sweep { .. }) => {}
             Ok(Command::Split(_) | Command::Upgrade(_)) | Err(_) => self.all_dirty_through = entry.position.index,
-        }
-    }
-
-    fn mark_writes(&mut self, part: &Part) {
-        for write in &part.writes {
-            self.mark(&write.key);
         }
     }
 

@@ -4,7 +4,7 @@
 //! The lease proves that the log holds every committed entry, but not which of its entries are committed. The applied
 //! value of a key is therefore current only if it stays the same through the end of the log. A key is *dirty* if:
 //!
-//! - an unapplied entry writes it,
+//! - an unapplied entry writes it, or appends to its prefix,
 //! - it has an intent, or
 //! - its value expires by the time of the last entry.
 

@@ -4,7 +4,7 @@ use super::LocalReplica;
 use crate::context::NodeContext;
 use bytes::Bytes;
 use foldhash::fast::RandomState;
-use fulcrum_cluster::key::{validate_key, validate_keys, validate_writes};
+use fulcrum_cluster::key::{validate_append, validate_key, validate_keys, validate_writes};
 use fulcrum_cluster::limits::{DEFAULT_SCAN_ROWS, MAX_CHANGES_BYTES, MAX_SCAN_BYTES, MAX_SCAN_ROWS};
 use fulcrum_cluster::locks::needs_strict_mode;
 use fulcrum_replication::Room;
@@ -63,6 +63,7 @@ impl LocalReplica {
         }
 
         // Two writes of one key would get the same version.
+        let ops = ops.filter(|op| !op.mutation.is_append());
         let mut keys = HashSet::with_capacity_and_hasher(requests.len(), RandomState::default());
         keys.extend(ops.clone().map(|op| &op.key));
         if keys.len() < ops.count() {
@@ -84,6 +85,7 @@ impl LocalReplica {
         let mode = self.mode();
         for op in ops.clone() {
             self.check_owner(node, &op.key)?;
+            self.check_mutation(node, &op.key, &op.mutation)?;
             // The router's cluster map may not show a change to `async` yet.
             if needs_strict_mode(op) && !mode.is_strict() {
                 return Err(RequestError::NotInMode { feature: Feature::Renewals, mode });
@@ -91,6 +93,23 @@ impl LocalReplica {
         }
 
         self.check_room(node, ops.map(|op| &op.mutation))
+    }
+
+    /// Checks that the group can store a mutation of this key.
+    pub(crate) fn check_mutation(
+        &self,
+        node: &NodeContext,
+        key: &[u8],
+        mutation: &Mutation,
+    ) -> Result<(), RequestError> {
+        if mutation.is_append() {
+            validate_append(key, self.keyspace.options.partitioning())?;
+        }
+        // The sender's map can be ahead of this log. An older release must stop at `Upgrade` before it meets the write.
+        if mutation.check_version(self.machine.cluster_version()).is_err() {
+            return Err(if self.log.is_primary() { RequestError::NotReady } else { self.not_primary(node) });
+        }
+        Ok(())
     }
 
     /// Checks that the members which would receive these writes have room for them.

@@ -112,7 +112,7 @@ impl LocalReplica {
             ReadKind::Query(Query::Changes(ChangesQuery { after: None, .. })) => {
                 ownership.seal().is_none() && ownership.owned_slots().unwrap_or(self.mapped_slots) == *wanted
             }
-            ReadKind::Query(Query::Changes(_)) | ReadKind::Transactional(_) => return None,
+            ReadKind::Query(Query::Changes(_)) | ReadKind::Transactional(_) | ReadKind::Pin(_) => return None,
         })
     }
 }

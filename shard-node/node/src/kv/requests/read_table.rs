@@ -22,8 +22,8 @@ use fulcrum_replication::{ReadId, ReadPermit, ReadWanted};
 use fulcrum_storage::Fetch;
 use fulcrum_types::budget::Share;
 use fulcrum_types::{
-    Answer, IdempotencyKey, Index, LastTransaction, Level, LogPosition, Mono, Query, RangeCheck, RangeQuery, ReadCheck,
-    RequestError, Role, Slot, SlotSet, TransactionId,
+    Answer, CutPin, IdempotencyKey, Index, LastTransaction, Level, LogPosition, Mono, Query, RangeCheck, RangeQuery,
+    ReadCheck, RequestError, Role, Slot, SlotSet, TransactionId,
 };
 use std::cell::RefCell;
 use std::collections::{BTreeSet, HashMap, VecDeque};
@@ -39,6 +39,8 @@ pub(crate) enum ReadKind {
     /// The outcome of an earlier write to a key in this slot.
     Outcome(IdempotencyKey, Slot),
     Transactional(TransactionRead),
+    /// A pin at this replica alone.
+    Pin(Box<CutPin>),
 }
 
 /// A read that is part of the transaction protocol.

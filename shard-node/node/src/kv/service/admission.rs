@@ -5,15 +5,17 @@
 use super::KeyValueService;
 use crate::context::NodeContext;
 use crate::event::RequestId;
+use crate::kv::cuts::PinPlan;
 use crate::kv::replica::ServedRequest;
 use crate::kv::requests::{Arrival, Read, ReadKind};
 use crate::kv::state_machine::{Command, encode_writes};
 use crate::kv::transactions::knows_decision;
 use crate::log::ReplicaFault;
 use fulcrum_types::{
-    Answer, Answered, CutAnswer, CutOperation, CutRead, CutStep, GroupRequest, Level, Mono, Mutation, Now, Operation,
-    Query, ReadRequest, RequestError, TransactionOperation, WriteRequest,
+    Answer, Answered, CutAnswer, CutOperation, CutPin, CutRead, CutStep, GroupRequest, Level, Mono, Mutation, Now,
+    Operation, Query, ReadRequest, RequestError, TransactionOperation, WriteRequest,
 };
+use std::time::Duration;
 
 impl KeyValueService {
     /// Validates and starts a request. [`NodeContext::admit`] has already run the checks that do not depend on the
@@ -47,6 +49,7 @@ impl KeyValueService {
             Operation::Scan(_) => unreachable!("the node divides a node scan into reads"),
             Operation::Write(requests) => self.admit_writes(node, arrival, &requests),
             Operation::Transaction(operation) => self.admit_transaction(node, arrival, operation),
+            Operation::Cut(CutOperation::Step(CutStep::Pin(pin))) => self.admit_pin(node, arrival, pin),
             Operation::Cut(CutOperation::Step(step)) => self.admit_cut_step(node, arrival, step),
             Operation::Cut(CutOperation::Read(read)) => {
                 let result = self.read_cut(node, now.mono, &read)?;
@@ -137,6 +140,31 @@ impl KeyValueService {
         self.start_new_read(node, arrival, read)
     }
 
+    /// Pins the state for one reader.
+    fn admit_pin(&mut self, node: &mut NodeContext, arrival: &Arrival, pin: Box<CutPin>) -> Result<(), ReplicaFault> {
+        match self.cuts.plan_pin(&self.replica, node, arrival.now.mono, &pin) {
+            Ok(PinPlan::Replicated) => self.admit_cut_step(node, arrival, CutStep::Pin(pin)),
+            // The permit proves that the pin has every acknowledged write.
+            Ok(PinPlan::Local) => {
+                self.start_new_read(node, arrival, arrival.read(Level::Linearizable, ReadKind::Pin(pin)))
+            }
+            Ok(PinPlan::Crowded) => self.answer_without_entry(node, arrival, CutAnswer::Resting(Duration::ZERO)),
+            Err(error) => arrival.reject(node, error),
+        }
+    }
+
+    fn answer_without_entry(
+        &self,
+        node: &mut NodeContext,
+        arrival: &Arrival,
+        answer: CutAnswer,
+    ) -> Result<(), ReplicaFault> {
+        let now = arrival.now.mono;
+        let receipt = self.replica.receipt(node, ServedRequest::CutRead, self.replica.applied(), now, now);
+        node.reply(arrival.id, Ok(Answered { answer: Answer::Cut(answer), receipt }));
+        Ok(())
+    }
+
     /// Proposes a step of a consistent cut.
     fn admit_cut_step(
         &mut self,
@@ -150,9 +178,7 @@ impl KeyValueService {
         }
 
         if self.replica.log.is_primary() && self.cuts.is_redundant(&step, now) {
-            let receipt = self.replica.receipt(node, ServedRequest::CutRead, self.replica.applied(), now, now);
-            node.reply(arrival.id, Ok(Answered { answer: Answer::Cut(CutAnswer::Done), receipt }));
-            return Ok(());
+            return self.answer_without_entry(node, arrival, CutAnswer::Done);
         }
 
         // Such a proposal is exempt from `min_in_sync`, so a group with too few replicas can still be backed up.

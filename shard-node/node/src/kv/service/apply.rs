@@ -72,9 +72,9 @@ impl KeyValueService {
         match &mut outcome {
             ApplyOutcome::Cut(answer) => {
                 if let CutAnswer::Resting(rest) = answer {
-                    *rest = self.cuts.least_rest().max(*rest);
+                    *rest = self.cuts.least_rest(now.mono).max(*rest);
                 }
-                self.cuts.on_applied(&self.replica.log, &mut node.io.store, now.mono, entry, answer);
+                self.cuts.on_applied(&self.replica, &mut node.io.store, now.mono, entry, answer);
                 self.change_history().apply_retention(node, now.mono);
                 self.write_path().queue_after_pause(now.mono);
             }

@@ -29,6 +29,7 @@ impl KeyValueService {
             reads: &mut self.reads,
             transactions: &mut self.transactions,
             hot_slots: &mut self.hot_slots,
+            cuts: &mut self.cuts,
         }
     }
 

@@ -37,7 +37,7 @@ impl KeyValueService {
             largest_slot: replica.machine.largest_slot(),
             has_orphaned_keys: false,
             sealed_for: None,
-            oldest_cut: self.cuts.oldest_written(),
+            oldest_cut: self.cuts.oldest_lasting(),
             history: self.watch_demand.history_status(replica, &self.backfill, now.mono),
             traffic: self.hot_slots.traffic(now.mono),
             hot_keys: self.hot_slots.hot_keys(),

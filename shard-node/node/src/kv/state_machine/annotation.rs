@@ -1,11 +1,12 @@
 //! Annotations of log entries: effects that the command of an entry does not show.
 //!
 //! A watch reads the log, not the state. It cannot evaluate a write's condition, because the state may have changed
-//! since the write. The state machine therefore records writes without effect, retries, expired values and the results
-//! of increments next to the entry. Most entries need no annotation and cost nothing.
+//! since the write. The state machine therefore records writes without effect, retries, expired values, the results of
+//! increments and the numbers of appends next to the entry. Most entries need no annotation and cost nothing.
 
 use super::value::ValueRecord;
 use bytes::Bytes;
+use fulcrum_types::codec::{self, Malformed};
 use fulcrum_types::{Split, TransactionId, Version};
 use serde::{Deserialize, Serialize};
 
@@ -34,6 +35,9 @@ pub(super) struct EntryAnnotation {
     pub(super) split: Option<Box<Split>>,
     /// Whether the entry gave up slots that it had not sealed.
     pub(super) slots_reset: bool,
+    /// The number of the entry's first append. The released format has no field for it, so it follows the others.
+    #[serde(skip)]
+    pub(super) first_appended: Option<u64>,
 }
 
 /// The effect of a committed transaction on one key.
@@ -53,5 +57,18 @@ pub(super) struct CommittedWrite {
 impl EntryAnnotation {
     pub(super) fn is_empty(&self) -> bool {
         *self == Self::default()
+    }
+
+    pub(super) fn encode(&self) -> Bytes {
+        match self.first_appended {
+            Some(number) => codec::encode(&(self, number)),
+            None => codec::encode(self),
+        }
+    }
+
+    pub(super) fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
+        let (annotation, left) = codec::decode_prefix(bytes)?;
+        let first_appended = (left > 0).then(|| codec::decode(&bytes[bytes.len() - left..])).transpose()?;
+        Ok(Self { first_appended, ..annotation })
     }
 }

@@ -12,7 +12,7 @@ use super::value::{Content, ValueRecord};
 use super::{Command, VersionBases};
 use bytes::Bytes;
 use fulcrum_storage::AnnotatedEntry;
-use fulcrum_types::codec::{self, Malformed};
+use fulcrum_types::codec::Malformed;
 use fulcrum_types::{Change, ChangeKind, Entry, Payload, Split, TransactionId, Version, VersionedValue, WriteOp};
 
 /// Returns the changes of an applied entry in order, without its renewals.
@@ -35,15 +35,17 @@ pub(crate) struct EntryEffects {
 
 pub(crate) fn effects_of(annotated: &AnnotatedEntry, bases: &VersionBases) -> Result<EntryEffects, Malformed> {
     let entry = &annotated.entry;
-    let annotation = annotated.annotation.as_deref().map(codec::decode).transpose()?;
-    let annotation: EntryAnnotation = annotation.unwrap_or_default();
+    let annotation = annotated.annotation.as_deref().map(EntryAnnotation::decode).transpose()?.unwrap_or_default();
 
     let mut list = ChangeList { entry, transaction: None, changes: Vec::new() };
     if let Payload::Command(bytes) = &entry.payload
         && !annotation.has_no_effect
     {
         let version = bases.version_at(entry.position.index);
-        let command = Command::decode(bytes)?;
+        let mut command = Command::decode(bytes)?;
+        if let Some(first) = annotation.first_appended {
+            command.number_appends(first);
+        }
         list.transaction = transaction_of(&command);
         list.add_writes(command.into_writes(), version, &annotation);
     }
@@ -90,7 +92,7 @@ pub fn resets_slots(annotated: &AnnotatedEntry) -> Result<bool, Malformed> {
 fn split_annotation(annotated: &AnnotatedEntry) -> Result<Option<EntryAnnotation>, Malformed> {
     match &annotated.entry.payload {
         Payload::Command(bytes) if Command::is_split(bytes) => {
-            annotated.annotation.as_deref().map(codec::decode).transpose()
+            annotated.annotation.as_deref().map(EntryAnnotation::decode).transpose()
         }
         _ => Ok(None),
     }

@@ -16,12 +16,14 @@
 
 use super::limits::millis;
 use super::place::Place;
-use super::transactions::Transactions;
+use super::transactions::{PreparedTransaction, Transactions};
 use super::writer::EntryWriter;
 use super::{ApplyOutcome, StateMachine, read_decoded};
 use fulcrum_storage::{Reader, Space, StateKind, StorageError};
+use fulcrum_types::in_doubt::IN_DOUBT_TIMEOUT;
 use fulcrum_types::{
-    CutAnswer, CutId, CutPause, CutPoint, CutStep, CutTransaction, PausedGroup, ReplicatedTime, TransactionId, codec,
+    CutAnswer, CutId, CutPause, CutPoint, CutScope, CutStep, CutTransaction, KeyRange, LastTransaction, PausedGroup,
+    PinnedGroup, ReplicatedTime, TransactionId, codec,
 };
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -45,6 +47,9 @@ const _: () = assert!(DEBT_MAX_MS < DEBT_CAP_MS, "a group must rest after a long
 const RECORDS_KEPT: usize = 8;
 /// At this number of records, the group rejects limited pauses.
 const RECORDS_MAX: usize = 256;
+/// From this age on, [`CutScope::Settled`] omits a prepared transaction. Its recovery has then met a silent group.
+const LONG_IN_DOUBT_MS: u64 = 3_000;
+const _: () = assert!(2 * IN_DOUBT_TIMEOUT.as_millis() < LONG_IN_DOUBT_MS as u128, "a recovery needs its time");
 
 /// The record of one pause. It also answers repeated steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,6 +88,23 @@ impl StateMachine {
         self.pauses.recent.iter().any(|pause| pause.id == id && pause.is_active(self.time()))
     }
 
+    /// Describes the applied state for a pin. `None` in cluster version 1.
+    pub(crate) fn describe_pin(&self, scope: &CutScope) -> Option<PinnedGroup> {
+        let last_transaction = match scope {
+            _ if writers_in(&self.transactions, scope, self.time()).next().is_some() => LastTransaction::Unresolved,
+            CutScope::Range(range) => self.last_transaction_in_range(range)?,
+            CutScope::Settled => self.last_transaction_in_range(&KeyRange::default())?,
+        };
+        let slots = self.served_slots().map(|slots| slots.len() as u32);
+        Some(PinnedGroup { position: self.position, slots, last_transaction })
+    }
+
+    /// Returns the transactions whose keys a scope excludes in the applied state.
+    pub(crate) fn omitted_by(&self, scope: &CutScope) -> Vec<TransactionId> {
+        let is_omitted = |prepared| *scope == CutScope::Settled && is_long_in_doubt(prepared, self.time());
+        self.transactions.prepared().filter(|(_, prepared)| is_omitted(prepared)).map(|(id, _)| id).collect()
+    }
+
     /// Returns the longest time for which the group stays paused, or `None` if it is not paused at `now`.
     pub(crate) fn pause_left(&self, now: ReplicatedTime) -> Option<Duration> {
         let active = self.pauses.recent.iter().filter(|pause| pause.is_active(now));
@@ -110,11 +132,12 @@ impl Pauses {
     ) -> Result<ApplyOutcome, StorageError> {
         let now = writer.moment.time;
         let answer = match step {
-            CutStep::Keep { .. } | CutStep::Release { .. } | CutStep::Leave { .. } => {
+            CutStep::Pin(_) | CutStep::Keep { .. } | CutStep::Release { .. } | CutStep::Leave { .. } => {
                 return Ok(ApplyOutcome::Cut(CutAnswer::Done));
             }
             CutStep::Probe => return Ok(ApplyOutcome::Cut(self.resting(now))),
-            CutStep::Pause(request) => self.pause(writer, transactions, request),
+            CutStep::Pause(request) => self.pause(writer, transactions, request, &CutScope::ALL),
+            CutStep::PauseFor(request) => self.pause(writer, transactions, &request.0, &request.1),
             CutStep::Resume { id, transactions: ids } => self.resume(writer, transactions, *id, ids)?,
             CutStep::End { id } => self.end(now, *id),
         };
@@ -149,9 +172,15 @@ impl Pauses {
         CutAnswer::Resting(Duration::from_millis(repaid_ms.max(debt_ms.saturating_sub(LOW_DEBT_MS))))
     }
 
-    fn pause(&mut self, writer: &EntryWriter<'_>, transactions: &Transactions, request: &CutPause) -> CutAnswer {
+    fn pause(
+        &mut self,
+        writer: &EntryWriter<'_>,
+        transactions: &Transactions,
+        request: &CutPause,
+        scope: &CutScope,
+    ) -> CutAnswer {
         let now = writer.moment.time;
-        let mut group = describe(writer, transactions, request);
+        let mut group = describe(writer, transactions, request, scope);
         let prepared = group.prepared.len() as u32;
         self.update_debt(now);
 
@@ -218,10 +247,32 @@ impl Pauses {
     }
 }
 
+fn is_long_in_doubt(prepared: &PreparedTransaction, now: ReplicatedTime) -> bool {
+    now.0.saturating_sub(prepared.at_ms) >= LONG_IN_DOUBT_MS
+}
+
+/// Returns the transactions with intents in a scope.
+fn writers_in<'a>(
+    transactions: &'a Transactions,
+    scope: &'a CutScope,
+    now: ReplicatedTime,
+) -> impl Iterator<Item = (TransactionId, &'a PreparedTransaction)> {
+    let prepared = transactions.prepared().map(|(id, prepared)| (id, prepared.as_ref()));
+    prepared.filter(move |(_, prepared)| match scope {
+        CutScope::Range(range) => prepared.exclusive.iter().any(|key| range.contains(key)),
+        CutScope::Settled => !prepared.exclusive.is_empty() && !is_long_in_doubt(prepared, now),
+    })
+}
+
 /// Returns the state of the group at this entry. Intents matter only to a cut that reads the group.
-fn describe(writer: &EntryWriter<'_>, transactions: &Transactions, request: &CutPause) -> Box<PausedGroup> {
+fn describe(
+    writer: &EntryWriter<'_>,
+    transactions: &Transactions,
+    request: &CutPause,
+    scope: &CutScope,
+) -> Box<PausedGroup> {
     let is_read = !request.readers.is_empty();
-    let with_intents = transactions.prepared().filter(|(_, prepared)| is_read && !prepared.exclusive.is_empty());
+    let with_intents = writers_in(transactions, scope, writer.moment.time).filter(|_| is_read);
     let prepared = with_intents.map(|(id, prepared)| CutTransaction {
         id,
         fingerprint: prepared.fingerprint,

@@ -115,6 +115,7 @@ impl ExpiryClock {
         let lag_at_end_ms = match *mutation {
             Mutation::Put { ttl: Some(ttl), .. }
             | Mutation::Increment { ttl: Some(ttl), .. }
+            | Mutation::IncrementUpTo { ttl: Some(ttl), .. }
             | Mutation::Renew { ttl } => self.leases.lag_ms(ReplicatedTime(self.time.0.saturating_add(millis(ttl)))),
             _ => 0,
         };

@@ -16,7 +16,7 @@ use fulcrum_cluster::locks;
 use fulcrum_storage::{
     BYTES_PER_WORK, Generation, Reader, Record, RecordIter, STATE_PREFIX, Space, StateKind, StorageError,
 };
-use fulcrum_types::{GroupId, ReplicatedTime, ScanQuery, SlotSet, Version, VersionedValue};
+use fulcrum_types::{GroupId, ReplicatedTime, ScanQuery, SlotSet, TransactionId, Version, VersionedValue};
 
 /// The state of a group at a cut.
 pub struct PinnedState<'a, R> {
@@ -82,6 +82,24 @@ impl<'a, R: Reader> PinnedState<'a, R> {
             values.push(value);
         }
         Ok(values)
+    }
+
+    /// Returns one of these transactions that has an intent on one of the keys.
+    pub(crate) fn writer_among(
+        &self,
+        ids: &[TransactionId],
+        keys: &[Bytes],
+    ) -> Result<Option<TransactionId>, StorageError> {
+        if ids.is_empty() {
+            return Ok(None);
+        }
+        for key in keys {
+            let intent = self.reader.get(Space::State, &self.place.key(StateKind::Intent, key))?;
+            if let Some((id, _)) = intent.map(decode_intent).transpose()?.filter(|(id, _)| ids.contains(id)) {
+                return Ok(Some(id));
+            }
+        }
+        Ok(None)
     }
 
     fn get_one(&self, key: &[u8]) -> Result<Option<VersionedValue>, StorageError> {

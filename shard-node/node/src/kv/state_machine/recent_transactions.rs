@@ -4,7 +4,7 @@
 //! comes from the prepare. Whatever the list has forgotten counts as written by the last forgotten entry.
 //!
 //! The list exists only in memory, and changes no outcome. Only the fact that the group has had a transaction is
-//! replicated state. A scan without a snapshot relies on it after a restart, a failover or a split.
+//! replicated state. Routers of 0.2.0 rely on it after a restart, a failover or a split.
 
 use super::place::Place;
 use super::read_decoded;

@@ -19,9 +19,8 @@ pub(crate) fn check_record(kind: StateKind, key: &[u8], record: &Bytes) -> Resul
         Outcome => check::<RequestOutcomes>("outcome", record),
         Client if !key.is_empty() => check::<self::Client>("client", record),
         // A running replica has decoded these at its start.
-        Client | KeptSlots | Applied | Cut | Slots | SlotSizes | ClusterVersion | Leases | Purged | HadTransaction => {
-            Ok(())
-        }
+        Client | KeptSlots | Applied | Cut | Slots | SlotSizes | ClusterVersion | Leases | Purged | HadTransaction
+        | LastAppended => Ok(()),
         // Indexes, and the bytes of users.
         Due | TransactionDue | ClientDue | OpenTransaction | LargeValue => Ok(()),
         // The kinds of `leaderless`.

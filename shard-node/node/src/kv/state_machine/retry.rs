@@ -291,8 +291,10 @@ impl RetryTable {
         writer: &mut EntryWriter<'_>,
         key: &IdempotencyKey,
         fingerprint: WriteFingerprint,
-        mut outcomes: impl ExactSizeIterator<Item = (Slot, WriteOutcome)>,
+        outcomes: impl ExactSizeIterator<Item = (Slot, WriteOutcome)>,
     ) -> Result<(), StorageError> {
+        let mut outcomes = outcomes.peekable();
+
         // Renew the client's record, and take over the mark from its request.
         let id = key.client;
         let retained_until = self.retained_until(writer.moment.time);
@@ -307,7 +309,11 @@ impl RetryTable {
         // Prefer the client's record, which costs no further write.
         let has_room = client.recent.room() > 0;
         let is_recent = has_room && may_use_client_record(key, outcomes.len());
-        if is_recent && let Some((slot, outcome)) = outcomes.next() {
+        let fits = |(_, outcome): &(Slot, WriteOutcome)| {
+            !matches!(outcome, WriteOutcome::IncrementedUntil { .. })
+                || codec::size(outcome) <= recent::OUTCOME_BYTES_MAX
+        };
+        if is_recent && let Some((slot, outcome)) = outcomes.next_if(fits) {
             client.recent.insert(key.sequence.0, fingerprint, slot, &outcome);
         } else {
             let record = codec::encode(&RequestOutcomes { fingerprint, writes: outcomes.collect() });

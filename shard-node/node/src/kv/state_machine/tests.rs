@@ -1,5 +1,6 @@
 //! Tests of the state machine on an in-memory store.
 
+mod appends;
 mod changes;
 mod coalesced;
 mod data_directory;
@@ -67,11 +68,14 @@ impl Bench {
 
     /// Applies an entry, and checks that its prefetch has read everything that the entry reads from the disk.
     fn apply_prefetched(&mut self, entry: &Entry) -> Result<ApplyOutcome, ApplyError> {
-        let command = match &entry.payload {
+        let mut command = match &entry.payload {
             Payload::Command(bytes) => Command::decode(bytes).ok(),
             Payload::Noop => None,
         };
         self.store.take_accesses();
+        if let Some(command) = &mut command {
+            self.machine.number_appends(&self.store, entry, command)?;
+        }
         self.machine.prefetch_entry(&self.store, command.as_ref(), entry);
         while !self.machine.walk_ranges(&self.store, entry, command.as_ref())? {}
         let mut in_memory =

@@ -3,6 +3,7 @@
 //! [`EntryWriter`] keeps the two effects of a change together. It writes the record, and annotates the entry for watches.
 
 use super::annotation::{CommittedWrite, EntryAnnotation};
+use super::appends::EntryAppends;
 use super::due::DueEntry;
 use super::expiry_clock::{ExpiryClock, lease_ms};
 use super::moment::Moment;
@@ -11,7 +12,9 @@ use super::value::{Content, NO_EXPIRY, Summary, ValueRecord};
 use super::values::Values;
 use bytes::Bytes;
 use fulcrum_storage::{Space, StorageError, Store, put_annotation};
-use fulcrum_types::{Entry, GroupId, LogPosition, Mutation, TransactionId, Version, WriteOp, WriteOutcome, codec};
+use fulcrum_types::{
+    ClusterVersion, Entry, GroupId, LogPosition, Mutation, TransactionId, Version, WriteOp, WriteOutcome,
+};
 
 /// Shortest and longest delay of an expiry whose slot is sealed, in milliseconds.
 const POSTPONE_MIN_MS: u64 = 500;
@@ -25,6 +28,8 @@ pub(crate) struct EntryWriter<'a> {
     pub(super) expiry_clock: &'a mut ExpiryClock,
     pub(super) moment: Moment,
     pub(super) annotation: EntryAnnotation,
+    pub(super) appends: EntryAppends,
+    cluster_version: ClusterVersion,
     /// The keys in which this entry has made the write of a transaction visible.
     pub(super) transaction_keys: Vec<Bytes>,
 }
@@ -36,6 +41,8 @@ impl<'a> EntryWriter<'a> {
         ownership: &'a mut Ownership,
         expiry_clock: &'a mut ExpiryClock,
         entry: &Entry,
+        appends: EntryAppends,
+        cluster_version: ClusterVersion,
     ) -> Self {
         let LogPosition { epoch, index } = entry.position;
         let version = ownership.version_bases().version_at(index);
@@ -46,7 +53,9 @@ impl<'a> EntryWriter<'a> {
             ownership,
             expiry_clock,
             moment,
-            annotation: EntryAnnotation::default(),
+            annotation: EntryAnnotation { first_appended: appends.first(), ..EntryAnnotation::default() },
+            appends,
+            cluster_version,
             transaction_keys: Vec::new(),
         }
     }
@@ -54,7 +63,7 @@ impl<'a> EntryWriter<'a> {
     /// Stores the annotation, if the entry needs one. Call it after the last change.
     pub(super) fn stage_annotation(&mut self, group: GroupId) {
         if !self.annotation.is_empty() {
-            put_annotation(self.store, group, self.moment.index, &codec::encode(&self.annotation));
+            put_annotation(self.store, group, self.moment.index, &self.annotation.encode());
         }
     }
 
@@ -94,7 +103,7 @@ impl<'a> EntryWriter<'a> {
             Ok(effect) => effect,
             Err(outcome) => {
                 self.annotation.unchanged.push(number);
-                return Ok(outcome);
+                return Ok(self.with_expiry(outcome, found.due_ms));
             }
         };
 
@@ -112,9 +121,18 @@ impl<'a> EntryWriter<'a> {
             self.annotation.kept_expiries.push((number, record.due_ms()));
         }
         if op.is_increment() {
+            let outcome = self.with_expiry(outcome, record.due_ms());
             self.annotation.incremented.push((number, record));
+            return Ok(outcome);
         }
-        Ok(outcome)
+        let Some(number) = self.appends.number_of(number) else { return Ok(outcome) };
+        debug_assert!(current.is_none(), "an append must not replace a value");
+        Ok(WriteOutcome::Appended { version, number })
+    }
+
+    /// Adds a counter's expiry to the outcome of an increment, unless an older release may have to decode it.
+    fn with_expiry(&self, outcome: WriteOutcome, expires_at_ms: u64) -> WriteOutcome {
+        if self.cluster_version >= ClusterVersion::THIRD { outcome.with_expiry(expires_at_ms) } else { outcome }
     }
 
     /// Extends the expiry of the value `found`.
@@ -234,7 +252,7 @@ pub(super) fn effect_of(
     let expires_at_ms = expiry_clock.expiry_after(mutation, current.map(|_| found.due_ms));
 
     // A put or a delete cannot fail. Only an increment depends on the old value.
-    let Mutation::Increment { by, at_least, .. } = *mutation else {
+    let Some(increment) = mutation.as_increment() else {
         let content = match mutation.value() {
             Some(value) => Content::Value { value: value.clone(), expires_at_ms },
             None => Content::Tombstone { until_ms: 0 },
@@ -244,8 +262,8 @@ pub(super) fn effect_of(
 
     // A large value has no `small_value`. It is passed as an empty value, which is not a valid counter either.
     let counter = current.map(|_| found.small_value.as_deref().unwrap_or_default());
-    let value = Mutation::add_to_counter(counter, by)?;
-    if at_least.is_some_and(|bound| value < bound) {
+    let value = Mutation::add_to_counter(counter, increment.by)?;
+    if !increment.allows(value) {
         return Err(WriteOutcome::ConditionFailed { current });
     }
     let content = Content::Value { value: value.to_string().into(), expires_at_ms };

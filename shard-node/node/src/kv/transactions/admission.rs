@@ -3,6 +3,7 @@
 //! The response to a command is the outcome of applying it. The module `checks` has the checks.
 
 use super::TransactionTasks;
+use super::checks::reads_only_versions;
 use super::lock_waits::LockWaits;
 use crate::context::NodeContext;
 use crate::kv::hot_slots::HotSlots;
@@ -66,6 +67,14 @@ impl TransactionAdmission<'_> {
             TransactionOperation::Heartbeat(ids) => {
                 self.heartbeat(node, arrival, &ids);
                 return Ok(None);
+            }
+            TransactionOperation::Read { seen, .. } if reads_only_versions(&operation) => {
+                // `async` has no linearizable reads. Only the primary serves a `session` read without a position.
+                self.replica.check_seen(node, seen)?;
+                let mut read = read_of(arrival, operation)?;
+                read.level = Level::Session;
+                read.seen = None;
+                return Ok(Some(read));
             }
             TransactionOperation::Read { .. } => return self.admit_read(node, arrival, operation),
             TransactionOperation::LookUp(_)

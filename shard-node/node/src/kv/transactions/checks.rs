@@ -14,6 +14,15 @@ use fulcrum_types::{
 };
 use std::collections::BTreeSet;
 
+/// Whether this is the read of empty ranges by which a range delete learns the group's last version. It returns no
+/// value, so every ordered mode serves it. Its begin time tells it from the empty read by which a transaction awaits
+/// its turn.
+pub(super) fn reads_only_versions(operation: &TransactionOperation) -> bool {
+    let TransactionOperation::Read { begun_at_ms, keys, ranges, .. } = operation else { return false };
+    let is_empty = keys.is_empty() && !ranges.is_empty() && ranges.iter().all(|query| query.range.is_empty());
+    is_empty && *begun_at_ms == TransactionOperation::NEVER_BEGUN_MS
+}
+
 impl LocalReplica {
     /// Checks a transaction request. A request that fails was not applied.
     pub(crate) fn check_transaction(
@@ -22,7 +31,9 @@ impl LocalReplica {
         now: Now,
         operation: &TransactionOperation,
     ) -> Result<(), RequestError> {
-        self.check_mode(operation)?;
+        if !reads_only_versions(operation) {
+            self.check_mode(operation)?;
+        }
 
         // Commands, which become log entries.
         match operation {
@@ -38,6 +49,9 @@ impl LocalReplica {
             TransactionOperation::Forget(ids) => check_ids(ids.iter()),
 
             // Reads. Their keys must belong to this group.
+            TransactionOperation::Read { ranges, .. } if reads_only_versions(operation) => {
+                self.check_ranges(node, ranges.iter().map(|query| (&query.range, &query.slots)))
+            }
             TransactionOperation::Read { begun_at_ms, keys, ranges, .. } => {
                 self.check_begin_time(now, *begun_at_ms)?;
                 self.check_read_set(node, keys.iter(), ranges.iter().map(|query| (&query.range, &query.slots)))
@@ -118,7 +132,7 @@ impl LocalReplica {
         let tested_keys = part.conditions.iter().map(|test| &test.key);
         let written_keys = part.writes.iter().map(|write| &write.key);
         let mut bytes = 0;
-        for key in read_keys.chain(tested_keys).chain(written_keys.clone()) {
+        for key in read_keys.chain(tested_keys).chain(written_keys) {
             validate_key(key)?;
             self.check_owner(node, key)?;
             bytes += key.len();
@@ -131,9 +145,12 @@ impl LocalReplica {
         }
 
         // A key can have only one intent.
-        let written: BTreeSet<&Bytes> = written_keys.collect();
-        if written.len() < part.writes.len() {
-            return Err(invalid("the transaction writes a key twice; keep only the last write".into()));
+        let mut written = BTreeSet::new();
+        for write in &part.writes {
+            self.check_mutation(node, &write.key, &write.mutation)?;
+            if !write.mutation.is_append() && !written.insert(&write.key) {
+                return Err(invalid("the transaction writes a key twice; keep only the last write".into()));
+            }
         }
         self.check_room(node, part.writes.iter().map(|write| &write.mutation))
     }
@@ -162,6 +179,10 @@ impl LocalReplica {
             LockPurpose::ReadLocks(_) | LockPurpose::Vote(_) => self.check_participants(request)?,
         }
         self.check_votes(request)?;
+        // An intent would become visible after appends with higher numbers.
+        if !request.decides() && request.part.writes.iter().any(|write| write.mutation.is_append()) {
+            return Err(invalid("a prepare with an append must contain the votes of all other participants".into()));
+        }
         self.check_part(node, &request.part)?;
         self.check_seen(node, request.seen)
     }

@@ -16,10 +16,8 @@
 //!
 //! **Watches.** The initial rows of a watch ([`Query::Current`]) must show the state at a single log index, so intents
 //! must not replace them. Instead, the read waits until the committed transactions are resolved here, and is evaluated
-//! again.
-//!
-//! **Ranges in transactions** wait in the same way. The second evaluation can reach further before its limit ends it,
-//! so the replica asks about the intents of the whole requested range.
+//! again. **Ranges in transactions** wait in the same way. The second evaluation can reach further before its limit
+//! ends it, so the replica asks about the intents of the whole requested range.
 //!
 //! **Coalesced reads** do not wait. They fail immediately with `Locked`, so that one intent does not delay all keys.
 //! The router retries each get separately.

@@ -8,7 +8,7 @@ use crate::kv::requests::{FoundIntent, IntentRule, IntentTarget, Read, ReadKind,
 use crate::kv::state_machine::Intent;
 use bytes::Bytes;
 use fulcrum_storage::{StorageError, Store};
-use fulcrum_types::{Answer, Level, Observed, Query, RangeQuery, ScanQuery, TransactionAnswer, VersionedValue};
+use fulcrum_types::{Answer, KeyRange, Level, Observed, Query, ScanQuery, TransactionAnswer, VersionedValue};
 
 /// Maximum number of intents per scan. A scan that reaches the limit ends at the last of these intents.
 pub(crate) const INTENTS_PER_SCAN: usize = 1_024;
@@ -37,11 +37,18 @@ impl LocalReplica {
                 Answer::Transaction(TransactionAnswer::Observations(observations)),
             ) if observations.met_intents => {
                 let mut intents = self.intents_of_keys(store, keys)?;
-                intents.extend(self.intents_of_ranges(ranges));
+                intents.extend(ranges.iter().flat_map(|query| self.intents_of_range(&query.range)));
                 intents
             }
-            (ReadKind::Query(Query::Scan(scan) | Query::Current(scan)), Answer::Rows { rows, next }) => {
+            (ReadKind::Query(Query::Scan(scan)), Answer::Rows { rows, next }) => {
                 self.intents_of_scan(store, scan, rows, next)?
+            }
+            (ReadKind::Query(Query::Current(scan)), Answer::Rows { next, .. }) => {
+                // An intent causes a second evaluation, which can reach further. A watch reads only keys to wait for
+                // the intents of its whole range.
+                let page = scan.range.covered(scan.direction, next.as_ref());
+                let needs_range = scan.keys_only || self.intents_of_range(&page).next().is_some();
+                if needs_range { self.intents_of_range(&scan.range).collect() } else { Vec::new() }
             }
             _ => Vec::new(),
         };
@@ -74,9 +81,8 @@ impl LocalReplica {
         Ok(intents)
     }
 
-    fn intents_of_ranges(&self, ranges: &[RangeQuery]) -> impl Iterator<Item = FoundIntent> {
-        let writers = ranges.iter().flat_map(move |query| self.machine.transactions().writers_in(&query.range));
-        writers.map(|(id, prepared)| {
+    fn intents_of_range(&self, range: &KeyRange) -> impl Iterator<Item = FoundIntent> {
+        self.machine.transactions().writers_in(range).map(|(id, prepared)| {
             let becomes = Observed { version: prepared.version, value: None };
             let intent = Intent { id, fingerprint: prepared.fingerprint, home: prepared.home, becomes };
             FoundIntent { target: IntentTarget::Range, intent }

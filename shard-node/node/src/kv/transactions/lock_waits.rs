@@ -155,9 +155,11 @@ impl LockWaits<'_> {
     /// Queues a plain write or one-group transaction behind the oldest transaction that blocks it. Returns the waiter
     /// instead if its keys are not locked.
     fn enqueue_if_blocked(&mut self, now: Now, id: RequestId, mut waiter: LockWaiter) -> Option<LockWaiter> {
-        let Ok(command) = Command::decode(&waiter.command) else {
+        let Ok(mut command) = Command::decode(&waiter.command) else {
             return Some(waiter);
         };
+        // A locked range blocks the keys of appends, and need not contain their prefix.
+        command.number_appends(self.replica.machine.next_appended());
         let priority = match &command {
             Command::Transact { request, .. } => Some(request.priority),
             _ => None,

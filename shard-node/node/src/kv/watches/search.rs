@@ -14,8 +14,10 @@ use crate::log::ReplicaFault;
 use fulcrum_cluster::locks::is_watched;
 use fulcrum_storage::Fetch;
 use fulcrum_types::{
-    Answer, Change, ChangesQuery, Cursor, Index, Mono, ReplicatedTime, RequestError, Split, TransactionId, Version,
+    Answer, Change, ChangesQuery, Cursor, Index, Mono, ReplicatedTime, RequestError, Selection, SelectionHash, Split,
+    TransactionId, Version,
 };
+use std::collections::BTreeSet;
 
 /// About how many bytes of log one poll searches at a time.
 const LOG_BYTES_PER_SEARCH: usize = 1024 * 1024;
@@ -24,6 +26,8 @@ const ENTRIES_PER_SEARCH: usize = 4_096;
 /// Fixed overhead in bytes that a log search adds to the size of each entry and each change when it checks its size
 /// limits.
 const OVERHEAD_BYTES: usize = 64;
+/// A response names at most this many intents.
+const INTENTS_MAX: usize = 4_096;
 
 /// Where a watch ends.
 #[derive(Clone, Copy)]
@@ -71,7 +75,8 @@ pub(crate) fn answer_poll(
             time: applied.time,
             polled_at,
             split: None,
-            resolved: Vec::new(),
+            resolved: Box::default(),
+            intents: None,
         }));
     };
 
@@ -95,7 +100,33 @@ pub(crate) fn answer_poll(
         // The changes before a reset are still valid. The next poll then fails.
         Some(SlotChange::Reset(_)) | None => None,
     };
-    Ok(Ok(Answer::Changes { changes, reached, time, polled_at, split, resolved }))
+    let intents = selected_intents(replica, &query.selection);
+    Ok(Ok(Answer::Changes { changes, reached, time, polled_at, split, resolved: resolved.into(), intents }))
+}
+
+/// Returns the intents on selected keys, by the hashes of their selections. Returns `None` if there are too many, or if
+/// the group has sealed slots. Their child may already take writes.
+fn selected_intents(replica: &LocalReplica, selection: &Selection) -> Option<Box<[(u32, Version)]>> {
+    if replica.machine.ownership().seal().is_some() {
+        return None;
+    }
+
+    let mut intents = BTreeSet::new();
+    for (_, prepared) in replica.machine.transactions().prepared() {
+        for key in prepared.exclusive.iter().filter(|key| is_watched(selection, key)) {
+            if let Selection::Filter(filter) = selection {
+                intents.extend(
+                    filter.hashes_of(key).filter(|hash| filter.has(*hash)).map(|hash| (hash, prepared.version)),
+                );
+            } else {
+                intents.insert((SelectionHash::from(selection).value(), prepared.version));
+            }
+        }
+        if intents.len() > INTENTS_MAX {
+            return None;
+        }
+    }
+    Some(intents.into_iter().collect())
 }
 
 /// Searches the log for waiting polls. Returns `None` if they must become reads. Only a read can wait for the disk,

@@ -3,7 +3,6 @@
 //! Each use of the disk leaves a *margin* of spare space to the more important ones. For histories, the pins of readers
 //! count as spare space. A reader therefore never shortens a history, and a history leaves one reserve to the pins.
 
-use fulcrum_storage::HeldSpace;
 use fulcrum_types::KeyspaceId;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -63,8 +62,8 @@ pub(super) struct DiskState<'a> {
     pub(super) history_bytes: u64,
     /// Deleted history that the spare space does not show yet.
     pub(super) deleted_history_bytes: u64,
-    /// A space without a pin is about to be free.
-    pub(super) spaces: &'a [HeldSpace],
+    /// The size of each space that pins hold. One without a pin is about to be free.
+    pub(super) spaces: &'a [u64],
     pub(super) pins: Vec<CostlyPin<'a>>,
 }
 
@@ -90,11 +89,11 @@ pub(super) fn decide(disk: &DiskState) -> Decision {
     let readers = PinClass::new(disk, |owner| owner != PinOwner::Operator, &backups.holders);
     let uses = DiskUse {
         surplus_history_bytes: disk.surplus_history_bytes,
-        reader_pin_bytes: readers.written_bytes(),
+        reader_pin_bytes: readers.bytes(),
         history_bytes: disk.history_bytes,
-        backup_pin_bytes: backups.written_bytes(),
+        backup_pin_bytes: backups.bytes(),
     };
-    let (released_bytes, unwritten_bytes) = pending_bytes(disk, [&readers, &backups]);
+    let released_bytes = disk.spaces.iter().sum::<u64>() - uses.reader_pin_bytes - uses.backup_pin_bytes;
     let mut spare = disk.spare_bytes.saturating_add(disk.deleted_history_bytes + released_bytes);
 
     // Nothing gives way to a transfer that cannot fit anyway, and a backup gives way only to writes.
@@ -106,22 +105,18 @@ pub(super) fn decide(disk: &DiskState) -> Decision {
     let optional_bytes = disk.spare_bytes.saturating_sub(margin(OPTIONAL_RESERVES));
     let missing_bytes = margin(HISTORY_RESERVES).saturating_sub(spare);
     let deleted_surplus_bytes = missing_bytes.min(uses.surplus_history_bytes);
-    // A pin takes its space shortly before it counts as written.
-    let writing_bytes = (readers.bytes() - uses.reader_pin_bytes).min(disk.reserve_bytes);
     // The release of all readers' pins would not save this history, so it counts before any of them is released.
-    let deleted_history_bytes = missing_bytes
-        .saturating_sub(deleted_surplus_bytes + uses.reader_pin_bytes + writing_bytes)
-        .min(uses.history_bytes);
+    let deleted_history_bytes =
+        missing_bytes.saturating_sub(deleted_surplus_bytes + uses.reader_pin_bytes).min(uses.history_bytes);
     spare += deleted_surplus_bytes + deleted_history_bytes;
 
-    let pin_margins = [margin(1), backup_margin].map(|bytes| bytes.saturating_add(unwritten_bytes));
     Decision {
         uses,
         pauses_backfills: optional_bytes == 0,
         pinned_copy_bytes: optional_bytes / 2,
         deleted_surplus_bytes,
         deleted_history_bytes,
-        released_pins: choose_pins(readers, backups, spare, pin_margins),
+        released_pins: choose_pins(readers, backups, spare, [margin(1), backup_margin]),
         rejects_readers: disk.spare_bytes < backup_margin,
     }
 }
@@ -139,21 +134,6 @@ fn choose_pins(readers: PinClass, backups: PinClass, mut spare_bytes: u64, margi
     let backup_goal = backup_margin.min(spare_bytes.saturating_add(backups.excess_bytes()));
     released.extend(backups.release_until(&mut spare_bytes, backup_goal));
     released
-}
-
-/// Returns the space that released pins are about to free, and the space that new pins are about to take.
-fn pending_bytes(disk: &DiskState, classes: [&PinClass; 2]) -> (u64, u64) {
-    let mut released_bytes = 0;
-    let mut unwritten_bytes = 0;
-    for (position, space) in disk.spaces.iter().enumerate() {
-        let is_held = classes.iter().any(|class| class.holders.contains_key(&position));
-        if space.is_written && !is_held {
-            released_bytes += space.bytes;
-        } else if !space.is_written && is_held {
-            unwritten_bytes += space.bytes;
-        }
-    }
-    (released_bytes, unwritten_bytes)
 }
 
 /// The pins of one priority.
@@ -179,11 +159,6 @@ impl<'a> PinClass<'a> {
         self.cost_of(self.holders.keys())
     }
 
-    /// The part of the cost that the disk already lacks.
-    fn written_bytes(&self) -> u64 {
-        self.cost_of(self.holders.keys().filter(|space| self.disk.spaces[**space].is_written))
-    }
-
     /// The part of the cost that is not tolerated.
     fn excess_bytes(&self) -> u64 {
         let tolerated_bytes = if self.disk.is_exhausted { 0 } else { self.disk.reserve_bytes / TOLERATED_DIVISOR };
@@ -192,7 +167,7 @@ impl<'a> PinClass<'a> {
 
     fn cost_of<'s>(&self, spaces: impl IntoIterator<Item = &'s usize>) -> u64 {
         let own = spaces.into_iter().filter(|space| self.holders.contains_key(space));
-        own.map(|space| self.disk.spaces[*space].bytes).sum()
+        own.map(|space| self.disk.spaces[*space]).sum()
     }
 
     /// Orders the pins by the cost of their owner, and then by their own. Many small pins thus count as a large one.
@@ -227,7 +202,7 @@ impl<'a> PinClass<'a> {
                 let Some(holders) = self.holders.get_mut(space) else { continue };
                 *holders -= 1;
                 if *holders == 0 {
-                    *spare_bytes = spare_bytes.saturating_add(disk.spaces[*space].bytes);
+                    *spare_bytes = spare_bytes.saturating_add(disk.spaces[*space]);
                 }
             }
             if *spare_bytes >= goal_bytes {
@@ -242,10 +217,6 @@ impl<'a> PinClass<'a> {
 mod tests {
     use super::*;
 
-    fn written<const N: usize>(sizes: [u64; N]) -> [HeldSpace; N] {
-        sizes.map(|bytes| HeldSpace { bytes, is_written: true })
-    }
-
     fn reader(token_id: u16, spaces: &[usize]) -> CostlyPin<'_> {
         CostlyPin { owner: PinOwner::Reader { keyspace: KeyspaceId(1), token_id: Some(token_id) }, spaces }
     }
@@ -254,17 +225,17 @@ mod tests {
         CostlyPin { owner: PinOwner::Operator, spaces }
     }
 
-    fn disk<'a>(spare_bytes: u64, spaces: &'a [HeldSpace], pins: Vec<CostlyPin<'a>>) -> DiskState<'a> {
+    fn disk<'a>(spare_bytes: u64, spaces: &'a [u64], pins: Vec<CostlyPin<'a>>) -> DiskState<'a> {
         DiskState { reserve_bytes: 100, spare_bytes, spaces, pins, ..DiskState::default() }
     }
 
     #[test]
     fn growing_data_displaces_the_other_uses_in_their_order() {
-        let mut spaces = written([300, 300]);
+        let mut spaces = [300, 300];
         let mut histories = [300, 300];
         let mut order = Vec::new();
         for data_bytes in 0..1_600 {
-            let spare_bytes = 1_600 - data_bytes - histories[0] - histories[1] - spaces[0].bytes - spaces[1].bytes;
+            let spare_bytes = 1_600 - data_bytes - histories[0] - histories[1] - spaces[0] - spaces[1];
             let state = disk(spare_bytes, &spaces, vec![reader(1, &[0]), backup(&[1])]);
             let decision =
                 decide(&DiskState { surplus_history_bytes: histories[0], history_bytes: histories[1], ..state });
@@ -275,7 +246,7 @@ mod tests {
             order.extend((decision.deleted_surplus_bytes > 0).then_some("surplus"));
             order.extend((decision.deleted_history_bytes > 0).then_some("history"));
             for pin in decision.released_pins {
-                spaces[pin].bytes = 0;
+                spaces[pin] = 0;
                 order.push(["reader", "backup"][pin]);
             }
         }
@@ -286,7 +257,7 @@ mod tests {
     #[test]
     fn a_history_leaves_one_reserve_to_readers_and_loses_nothing_to_them() {
         for cost in 1..=200 {
-            let spaces = written([cost]);
+            let spaces = [cost];
             let held = decide(&DiskState { history_bytes: 900, ..disk(200 - cost, &spaces, vec![reader(1, &[0])]) });
             assert_eq!((held.deleted_history_bytes, held.released_pins.is_empty()), (0, cost <= 100));
 
@@ -297,21 +268,21 @@ mod tests {
 
     #[test]
     fn many_small_pins_of_one_owner_end_before_a_larger_pin_of_another() {
-        let spaces = written([50, 20, 30, 20]);
+        let spaces = [50, 20, 30, 20];
         let pins = vec![reader(1, &[0]), reader(2, &[1]), reader(2, &[2]), reader(2, &[3])];
         assert_eq!(decide(&disk(60, &spaces, pins)).released_pins, [2, 1]);
     }
 
     #[test]
     fn the_pin_of_a_whole_read_ends_before_a_larger_snapshot() {
-        let spaces = written([90, 30]);
+        let spaces = [90, 30];
         let pins = vec![reader(1, &[0]), CostlyPin { owner: PinOwner::WholeReads, spaces: &[1] }];
         assert_eq!(decide(&disk(80, &spaces, pins)).released_pins, [1]);
     }
 
     #[test]
     fn a_shared_file_is_free_only_without_all_its_pins() {
-        let spaces = written([80, 500]);
+        let spaces = [80, 500];
         let pins = vec![reader(1, &[0]), reader(2, &[0]), reader(3, &[1]), backup(&[1])];
         let decision = decide(&disk(99, &spaces, pins));
         assert_eq!(decision.released_pins, [0, 1]);
@@ -319,22 +290,8 @@ mod tests {
     }
 
     #[test]
-    fn a_pin_without_room_ends_before_it_is_written() {
-        let spaces = [HeldSpace { bytes: 150, is_written: false }];
-        assert_eq!(decide(&disk(240, &spaces, vec![reader(1, &[0])])).released_pins, [0]);
-    }
-
-    #[test]
-    fn an_unwritten_pin_is_no_room_for_a_transfer() {
-        let spaces = [HeldSpace { bytes: 150, is_written: false }];
-        let state = disk(400, &spaces, vec![reader(1, &[0])]);
-        let decision = decide(&DiskState { transfer_bytes: 800, history_bytes: 300, ..state });
-        assert_eq!((decision.deleted_history_bytes, decision.uses.reader_pin_bytes), (0, 0));
-    }
-
-    #[test]
     fn a_cheap_pin_of_a_reader_ends_only_if_that_saves_a_backup() {
-        let spaces = written([12, 300]);
+        let spaces = [12, 300];
         for (spare_bytes, released) in [(50, vec![]), (45, vec![0]), (30, vec![1])] {
             let state = disk(spare_bytes, &spaces, vec![reader(1, &[0]), backup(&[1])]);
             assert_eq!(decide(&state).released_pins, released);
@@ -343,7 +300,7 @@ mod tests {
 
     #[test]
     fn cheap_pins_stay_until_the_disk_is_exhausted() {
-        let spaces = written([12, 12]);
+        let spaces = [12, 12];
         let full = disk(0, &spaces, vec![reader(1, &[0]), backup(&[1])]);
         assert!(decide(&full).released_pins.is_empty());
         assert_eq!(decide(&DiskState { is_exhausted: true, ..full }).released_pins, [0, 1]);
@@ -351,7 +308,7 @@ mod tests {
 
     #[test]
     fn readers_and_histories_give_way_only_to_a_transfer_that_can_fit() {
-        let spaces = written([300, 300]);
+        let spaces = [300, 300];
         for (transfer_bytes, deleted_bytes, released) in [(450, 0, 1), (900, 300, 1), (1_100, 0, 0)] {
             let state = disk(400, &spaces, vec![reader(1, &[0]), backup(&[1])]);
             let decision = decide(&DiskState { transfer_bytes, history_bytes: 300, ..state });

@@ -94,7 +94,7 @@ impl Reclaimer {
         let store = &node.io.store;
         let costs = store.pin_costs();
         self.spare_bytes = store.spare_bytes();
-        let room_bytes = self.spare_bytes.saturating_add(costs.written_bytes());
+        let room_bytes = self.spare_bytes.saturating_add(costs.bytes());
         let total = |size: fn(&GroupStore) -> u64| {
             replicas.services().map(|service| size(service.log().storage())).sum::<u64>()
         };

@@ -172,8 +172,12 @@ impl World {
 
     /// Raises the group to cluster version 2.
     fn upgrade(&mut self) {
+        self.upgrade_to(ClusterVersion::SECOND);
+    }
+
+    fn upgrade_to(&mut self, version: ClusterVersion) {
         let mut upgraded = map(self.options.clone()).with_version(MapVersion(2));
-        upgraded.cluster_version = ClusterVersion::SECOND;
+        upgraded.cluster_version = version;
         let upgraded = Arc::new(upgraded);
         self.inbox.extend(self.nodes.keys().map(|node| (*node, Event::Map(upgraded.clone()))));
         self.pass(400);

@@ -42,11 +42,14 @@ enum Step {
 
 impl Delta {
     pub(in crate::tables) fn between(old: &Manifest, new: &Manifest) -> Self {
+        let no_pins = BTreeMap::new();
+        let (old_pins, new_pins) =
+            if Arc::ptr_eq(&old.pins, &new.pins) { (&no_pins, &no_pins) } else { (old.pins(), new.pins()) };
         Self {
             through: new.through,
             files: map_delta(&old.files, &new.files, |old, new| old.is_none().then(|| new.clone())),
             trees: trees_delta(&old.trees, &new.trees),
-            pins: map_delta(&old.pins, &new.pins, |old, new| {
+            pins: map_delta(old_pins, new_pins, |old, new| {
                 let delta = trees_delta(old.unwrap_or(&Trees::new()), new);
                 (old.is_none() || !delta.is_empty()).then_some(delta)
             }),
@@ -55,7 +58,8 @@ impl Delta {
 
     /// Returns `None` if the delta does not fit the manifest, which is then incomplete.
     pub(super) fn apply(self, manifest: &mut Manifest) -> Option<()> {
-        let Manifest { through, files, trees, pins } = manifest;
+        let Manifest { through, files, trees, pins, pinned_files } = manifest;
+        *pinned_files = Arc::default();
         *through = self.through;
         apply_to_map(files, self.files, |_, summary| Some(summary))?;
 
@@ -63,7 +67,7 @@ impl Delta {
             delta.apply(old.map(Arc::unwrap_or_clone).unwrap_or_default(), files).map(Arc::new)
         };
         apply_to_map(trees, self.trees, change_tree)?;
-        apply_to_map(pins, self.pins, |old, delta| {
+        apply_to_map(Arc::make_mut(pins), self.pins, |old, delta| {
             let mut trees = old.unwrap_or_default();
             apply_to_map(&mut trees, delta, change_tree)?;
             Some(trees)

@@ -1,6 +1,6 @@
 //! The limits of the pins of whole reads, on the table of one replica.
 
-use super::super::{CROWDED_PINS, CROWDED_REST, SNAPSHOT_PINS_MAX};
+use super::super::{CROWDED_REST, SNAPSHOT_PINS_MAX};
 use super::*;
 use fulcrum_storage::{MemoryDisk, PinId};
 use fulcrum_types::cut::{PIN_LEASE, READ_PIN_LEASE};
@@ -46,7 +46,7 @@ impl Bench {
             assert!(self.cuts.make_room(&mut self.store, GROUP, self.now, &pause), "no room for {pause:?}");
             let point = CutPoint { position: LogPosition::new(1, id), time: ReplicatedTime(id) };
             let id = PinId { group: GROUP, label: codec::encode(&(&pause, point, 0_u64)) };
-            let state = self.store.pin(id.clone(), Duration::ZERO);
+            let state = self.store.pin(id.clone());
             self.cuts.pins.push(PinnedCut::new(id, state, self.now).unwrap());
         }
     }
@@ -67,17 +67,21 @@ impl Bench {
 }
 
 #[test]
-fn at_the_limit_a_left_pin_gives_way_and_then_the_least_used_one() {
+fn at_the_limit_a_renewed_pin_gives_way_only_to_a_token_with_fewer() {
     let mut bench = Bench::new();
     bench.pin(0..READS, read);
     bench.leave(200..201);
-    // A paused stream reads nothing, and neither does any stream at a backup replica. Both only renew their pins.
-    bench.cuts.keep(CutId(0), bench.now);
-
     bench.pin(READS..READS + 1, read);
     assert_eq!(bench.lost(0..READS + 1), [200]);
-    bench.pin(READS + 1..READS + 3, read);
-    assert_eq!(bench.lost(0..READS + 3), [1, 2, 200]);
+
+    // Neither a paused stream nor any stream at a backup reads its pin. Both only renew it.
+    bench.cuts.keep(CutId(0), bench.now);
+    assert_eq!(bench.cuts.displaced_by(&read(9_000), bench.now), Some(CutId(1)));
+    bench.pass(Duration::from_secs(60));
+    (0..=READS).for_each(|id| bench.cuts.keep(CutId(id), bench.now));
+    assert_eq!(bench.cuts.displaced_by(&read(9_000), bench.now), None);
+    let of_other_token = read(CutId(9_000).with_token_id(7).0);
+    assert_eq!(bench.cuts.displaced_by(&of_other_token, bench.now), Some(CutId(READS)));
 }
 
 #[test]
@@ -97,11 +101,12 @@ fn only_the_newest_left_pins_stay() {
 fn a_shared_pin_is_left_only_with_its_last_reader() {
     let mut bench = Bench::new();
     bench.pin(1..2, |id| CutPause { readers: vec![CutId(10), CutId(11)], ..read(id) });
-    bench.cuts.pins[0].is_written = true;
+    assert!(bench.cuts.oldest_lasting().is_none(), "most reads end at once");
+    bench.pass(Duration::from_secs(5));
     bench.leave(10..11);
-    assert!(bench.cuts.oldest_written().is_some(), "placement must wait for a pin in use");
+    assert!(bench.cuts.oldest_lasting().is_some(), "placement must wait for a pin in use");
     bench.leave(11..12);
-    assert!(bench.cuts.oldest_written().is_none() && bench.lost(1..2).is_empty());
+    assert!(bench.cuts.oldest_lasting().is_none() && bench.lost(1..2).is_empty());
 }
 
 #[test]
@@ -110,10 +115,10 @@ fn whole_reads_never_displace_or_exclude_a_snapshot_or_a_backup() {
     let mut bench = Bench::new();
     bench.pin(0..2, backup);
     bench.pin(2..snapshots, snapshot);
-    bench.pin(1_000..1_010 + READS, read);
+    bench.pin(1_000..1_000 + READS, read);
     bench.pin(snapshots..snapshots + 2, snapshot);
     bench.pin(snapshots + 2..snapshots + 4, backup);
-    assert_eq!(bench.lost(1_000..1_010 + READS), Vec::from_iter(1_000..1_010));
+    assert_eq!(bench.lost(1_000..1_000 + READS), [0_u64; 0]);
 
     // A forged token can name any reader.
     bench.leave(0..2_000);
@@ -141,31 +146,22 @@ fn the_pin_of_a_whole_read_ends_ten_minutes_after_its_last_use() {
 }
 
 #[test]
-fn whole_reads_get_four_pins_of_scarce_memory_and_leave_the_rest_to_snapshots() {
-    let has_room = |bench: &Bench| {
-        [PinRoom::Ample, PinRoom::Scarce, PinRoom::LacksMemory].map(|room| bench.cuts.check_read_room(room).is_ok())
-    };
+fn whole_reads_leave_scarce_memory_to_snapshots() {
     let mut bench = Bench::new();
     bench.pin(0..3, read);
-    assert_eq!(has_room(&bench), [true, true, false]);
-    bench.pin(3..4, read);
-    assert_eq!(has_room(&bench), [true, false, false]);
+    assert!(
+        bench.cuts.has_memory_for(&read(9), PinRoom::Ample) && !bench.cuts.has_memory_for(&read(9), PinRoom::Scarce)
+    );
     assert!(bench.cuts.has_memory_for(&snapshot(9), PinRoom::Scarce));
-
-    bench.leave(0..1);
-    assert_eq!(has_room(&bench), [true, true, false]);
-    bench.pin(4..5, read);
-    bench.cuts.pins[1].is_written = true;
-    assert_eq!(has_room(&bench), [true, true, false]);
 }
 
 #[test]
 fn routers_rest_longer_from_128_snapshots_on_and_whole_reads_do_not_count() {
     let mut bench = Bench::new();
-    bench.pin(1_000..1_000 + CROWDED_PINS as u64, read);
+    bench.pin(1_000..1_128, read);
     assert_eq!(bench.cuts.oldest_snapshot_time(bench.now, false), None, "no watch can begin at a whole read");
     bench.pin(0..127, snapshot);
-    assert_eq!(bench.cuts.least_rest(), Duration::ZERO);
+    assert_eq!(bench.cuts.least_rest(bench.now), Duration::ZERO);
     bench.pin(127..128, snapshot);
-    assert_eq!(bench.cuts.least_rest(), CROWDED_REST);
+    assert_eq!(bench.cuts.least_rest(bench.now), CROWDED_REST);
 }

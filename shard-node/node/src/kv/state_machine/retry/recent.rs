@@ -13,8 +13,10 @@ use serde::{Deserialize, Serialize};
 pub(crate) const RECENT_MAX: usize = 256;
 
 const SEQUENCE_BYTES: usize = 8;
-/// A fingerprint takes 8 bytes, a slot at most 2, and an outcome of an ordered group at most 21.
+/// A fingerprint takes 8 bytes, and a slot at most 2.
 const ITEM_BYTES: usize = 40;
+/// Only the outcome of a huge counter with an expiry is larger.
+pub(super) const OUTCOME_BYTES_MAX: usize = 22;
 
 /// A sequence number, a fingerprint, a slot and an outcome, padded with zeros.
 type Item = [u8; ITEM_BYTES];

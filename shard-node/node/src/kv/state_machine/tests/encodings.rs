@@ -14,12 +14,14 @@ use fulcrum_replication::contract::{Divergence, HardState};
 use fulcrum_storage::{Applied, EpochNeverLed, LogBase, Opening};
 use fulcrum_test_support::encodings::{Encodings, check_decoder};
 use fulcrum_types::{
-    Answered, Command, GroupRequest, LockPurpose, Participant, PlanDigest, RequestError, Version, codec,
+    Answered, Command, CommittedPart, Decision, Fingerprint, GroupRequest, LockPurpose, Participant, PlanDigest,
+    RequestError, Version, codec,
 };
 
 #[test]
 fn encodings_match_the_golden_file() {
     Encodings::default()
+        .with::<fulcrum_types::LastTransaction>("LastTransaction")
         .with::<Command>("Command")
         .with::<GroupRequest>("Request")
         .with::<Result<Answered, RequestError>>("Response")
@@ -40,7 +42,6 @@ fn encodings_match_the_golden_file() {
         .with::<TombstoneSizes>("TombstoneSizes")
         .with::<crate::kv::BackfillMessage>("BackfillMessage")
         .with::<crate::context::ReplicaSize>("ReplicaSize")
-        .with::<fulcrum_types::LastTransaction>("LastTransaction")
         .assert_golden(env!("CARGO_MANIFEST_DIR"), "encodings");
 }
 
@@ -60,6 +61,20 @@ fn each_purpose_of_a_prepare_keeps_its_bytes() {
         assert_eq!(codec::decode(&bytes), Ok(purpose));
         check_decoder(&bytes, |bytes| codec::decode::<LockPurpose>(bytes).is_ok());
     }
+}
+
+/// The samples omit them, because they are no fields of the released formats.
+#[test]
+fn the_numbers_of_appends_keep_their_bytes() {
+    let annotation = EntryAnnotation { first_appended: Some(9), ..EntryAnnotation::default() };
+    let part = CommittedPart { participant: Participant::new(1, 2), version: Version(3), first_appended: Some(9) };
+    let decision = Decision::Committed { fingerprint: Fingerprint(4), parts: vec![part] };
+    Encodings::default()
+        .with_bytes("EntryAnnotation", &annotation.encode())
+        .with_bytes("Decision", &codec::encode(&decision))
+        .assert_golden(env!("CARGO_MANIFEST_DIR"), "appends");
+
+    assert_eq!(EntryAnnotation::decode(&annotation.encode()), Ok(annotation));
 }
 
 #[test]

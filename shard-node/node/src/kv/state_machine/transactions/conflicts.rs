@@ -13,7 +13,7 @@ use crate::kv::state_machine::writer::EntryWriter;
 use bytes::Bytes;
 use fulcrum_cluster::partitioning::{slot_of, slot_of_range};
 use fulcrum_storage::StorageError;
-use fulcrum_types::{AbortCause, KeyRange, Mutation, Part, PrepareRequest, Priority, SlotSet, TransactionId, WriteOp};
+use fulcrum_types::{AbortCause, KeyRange, Part, PrepareRequest, Priority, SlotSet, TransactionId, WriteOp};
 use std::collections::BTreeSet;
 
 /// Orders transactions by age. A smaller rank means an older transaction.
@@ -41,10 +41,11 @@ pub struct LockKeys {
 }
 
 impl LockKeys {
-    /// Returns the keys of a part, without duplicates.
+    /// Returns the keys of a part, without duplicates. An append has no key until it is numbered.
     #[must_use]
     pub fn of(part: &Part) -> Self {
-        let exclusive: BTreeSet<&Bytes> = part.writes.iter().map(|write| &write.key).collect();
+        let writes = part.writes.iter().filter(|write| !write.mutation.is_append());
+        let exclusive: BTreeSet<&Bytes> = writes.map(|write| &write.key).collect();
         let read = part.reads.iter().map(|read| &read.key);
         let tested = part.conditions.iter().map(|condition| &condition.key);
         let shared: BTreeSet<&Bytes> = read.chain(tested).filter(|key| !exclusive.contains(key)).collect();
@@ -76,7 +77,7 @@ impl LockKeys {
 pub fn waits_for_any_holder(request: &PrepareRequest) -> bool {
     let Part { reads, ranges, writes, .. } = &request.part;
     let holds_no_locks = request.purpose.participants().len() == 2 && !request.decides();
-    let increments = writes.iter().any(|write| matches!(write.mutation, Mutation::Increment { .. }));
+    let increments = writes.iter().any(|write| write.mutation.is_increment());
     request.purpose.is_read_locks() || (holds_no_locks && increments && reads.is_empty() && ranges.is_empty())
 }
 

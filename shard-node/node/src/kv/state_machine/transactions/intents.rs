@@ -52,7 +52,9 @@ impl Transactions {
 
         // Only these writes depend on the current value.
         let found = match write.mutation {
-            Mutation::Increment { .. } | Mutation::PutKeepingExpiry { .. } => writer.read_summary(&write.key)?,
+            Mutation::Increment { .. } | Mutation::IncrementUpTo { .. } | Mutation::PutKeepingExpiry { .. } => {
+                writer.read_summary(&write.key)?
+            }
             _ => Summary::default(),
         };
         let effect = effect_of(&write.mutation, &found, moment, writer.expiry_clock);

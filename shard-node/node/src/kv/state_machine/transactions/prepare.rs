@@ -16,7 +16,6 @@
 use super::conflicts::{LockConflict, LockKeys};
 use super::record::{CommitRecord, PreparedTransaction, TransactionRecord};
 use super::{TransactionEvent, Transactions, decided, vote};
-use crate::kv::state_machine::moment::Moment;
 use crate::kv::state_machine::ownership::Ownership;
 use crate::kv::state_machine::writer::{EntryWriter, effect_of};
 use crate::kv::state_machine::{ApplyOutcome, ApplyRejection};
@@ -24,8 +23,8 @@ use bytes::Bytes;
 use fulcrum_storage::StorageError;
 use fulcrum_types::command::writes_of;
 use fulcrum_types::{
-    AbortCause, CommittedPart, Decision, GroupId, KeyWrite, Mutation, Part, Participant, PrepareRequest, Transact,
-    TransactionId, Vote, WriteOutcome,
+    AbortCause, CommittedPart, Decision, GroupId, KeyWrite, Part, Participant, PrepareRequest, Transact, TransactionId,
+    Vote, WriteOutcome,
 };
 
 impl Transactions {
@@ -66,7 +65,7 @@ impl Transactions {
             fingerprint: request.fingerprint,
             version: writer.moment.version,
             other_home: None,
-            parts: vec![CommittedPart::new(here, writer.moment.version)],
+            parts: vec![own_part(here, writer)],
             at_ms: writer.moment.time.0,
             unresolved: false,
         };
@@ -118,7 +117,7 @@ impl Transactions {
         // Vote yes. With all other votes, that is the commit.
         self.break_read_locks(writer, &keys, id)?;
         if request.decides() {
-            let commit = commit_record(request, writer.moment);
+            let commit = commit_record(request, writer);
             self.commit_client_attempt(writer, request, &commit);
             return self.commit(writer, id, &request.part, commit);
         }
@@ -195,11 +194,11 @@ impl Transactions {
         group: GroupId,
         part: &Part,
     ) -> Result<Option<AbortCause>, StorageError> {
-        // Each lower bound counts as one more condition.
+        // Each increment with a bound counts as one more condition.
         let mut condition = part.conditions.len() as u32;
-        for write in part.writes.iter().filter(|write| matches!(write.mutation, Mutation::Increment { .. })) {
+        for write in part.writes.iter().filter(|write| write.mutation.is_increment()) {
             match effect_of(&write.mutation, &writer.read_summary(&write.key)?, writer.moment, writer.expiry_clock) {
-                Ok(_) if write.mutation.at_least().is_some() => condition += 1,
+                Ok(_) if write.mutation.is_bounded() => condition += 1,
                 Ok(_) => {}
                 Err(WriteOutcome::ConditionFailed { current }) => {
                     return Ok(Some(AbortCause::ConditionFailed { group, condition, current }));
@@ -273,11 +272,12 @@ fn serves_part(ownership: &Ownership, keys: &LockKeys, part: &Part) -> bool {
 }
 
 /// Builds the commit record from the home group's prepare, which carries the votes of all other participants.
-fn commit_record(request: &PrepareRequest, moment: Moment) -> CommitRecord {
+fn commit_record(request: &PrepareRequest, writer: &EntryWriter<'_>) -> CommitRecord {
+    let moment = writer.moment;
     let mut votes = request.votes.iter().copied().peekable();
     let parts = request.purpose.participants().iter().map(|participant| {
         let vote = votes.next_if(|vote| vote.participant == *participant);
-        vote.unwrap_or(CommittedPart::new(*participant, moment.version))
+        vote.unwrap_or_else(|| own_part(*participant, writer))
     });
     CommitRecord {
         fingerprint: request.fingerprint,
@@ -287,6 +287,11 @@ fn commit_record(request: &PrepareRequest, moment: Moment) -> CommitRecord {
         at_ms: moment.time.0,
         unresolved: true,
     }
+}
+
+/// Returns the part of the group whose entry commits the transaction.
+fn own_part(participant: Participant, writer: &EntryWriter<'_>) -> CommittedPart {
+    CommittedPart { participant, version: writer.moment.version, first_appended: writer.appends.first() }
 }
 
 /// Answers a one-group transaction that already has a record in this group.

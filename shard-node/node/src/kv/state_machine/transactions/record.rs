@@ -90,6 +90,7 @@ pub struct CommitRecord {
     /// The home group, unless it has written this record. Only its record keeps the outcome for clients.
     pub other_home: Option<Participant>,
     /// All participants, with the versions of their writes. Empty if the home group had recorded them before.
+    #[serde(with = "fulcrum_types::transaction::committed_parts")]
     pub parts: Vec<CommittedPart>,
     /// Replicated time of the decision, in milliseconds.
     pub at_ms: u64,

@@ -71,6 +71,23 @@ fn a_written_key_is_dirty_until_the_backup_has_applied_its_last_write() {
 }
 
 #[test]
+fn every_key_of_a_feed_is_dirty_until_the_backup_has_applied_its_last_append() {
+    const ROW: &str = "{feed}/\x0480000000000000ab";
+    let (mut world, primary, backup) = World::with_read_lease();
+    world.upgrade_to(fulcrum_types::ClusterVersion::THIRD);
+    world.pass(200);
+    assert!(!world.is_dirty(backup, &[ROW]));
+
+    let append = WriteOp::new("{feed}/", Mutation::Append { value: "v".into(), ttl: None });
+    world.ask(primary, write(vec![append])).unwrap();
+    assert!(world.is_dirty(backup, &[ROW]));
+    assert!(!world.is_dirty(backup, &["{other}/\x0480000000000000ab"]));
+
+    world.ask(primary, write(vec![put("other", "1")])).unwrap();
+    assert!(!world.is_dirty(backup, &[ROW]));
+}
+
+#[test]
 fn a_value_is_dirty_if_a_write_of_another_key_lets_it_expire() {
     let (mut world, primary, backup) = World::with_read_lease();
     world.ask(primary, write(vec![put_for("brief", 10)])).unwrap();

@@ -8,6 +8,7 @@ mod intent_reads;
 mod local_reads;
 mod lock_waits;
 mod pauses;
+mod pins;
 mod quota;
 mod ranges;
 mod sweeps;

@@ -1,7 +1,7 @@
 //! Range reads that find intents, and range locks in the primary's queue.
 
 use super::*;
-use fulcrum_types::{KeyRange, RangeCheck, RangeQuery, SlotSet};
+use fulcrum_types::{KeyRange, Priority, RangeCheck, RangeQuery, Reservation, SlotSet};
 
 /// The slots of the keys of these tests.
 fn slots() -> SlotSet {
@@ -54,6 +54,25 @@ fn a_range_read_shows_committed_intents_also_beyond_the_rows_that_it_first_found
     let found = observations(world.reply(read).expect("the primary must resolve both transactions"));
     assert_eq!(found.ranges[0].rows.iter().map(|(key, _)| key.clone()).collect::<Vec<_>>(), ["{r}b"]);
     assert!(!found.met_intents);
+}
+
+#[test]
+fn a_read_of_an_empty_range_waits_for_the_turn_of_its_transaction() {
+    let (mut world, primary) = World::settled();
+    let mut await_turn = |coordinator| {
+        let id = world.id(coordinator);
+        let mut read = read_range(id, KeyRange::new("\0", "\0"), 1);
+        let Operation::Transaction(TransactionOperation::Read { reservation, .. }) = &mut read else { unreachable!() };
+        let (holder, wait, lifetime) = (Priority(id), Duration::from_millis(500), Duration::from_millis(100));
+        *reservation =
+            Some(Box::new(Reservation { coordinator, holder, keys: vec![7], spans_groups: false, wait, lifetime }));
+        world.begin(primary, read)
+    };
+    let [first, second] = [await_turn(1), await_turn(2)];
+    world.pass(50);
+    assert!(world.reply(first).is_some() && world.reply(second).is_none());
+    world.pass(100);
+    assert!(world.reply(second).is_some());
 }
 
 #[test]
