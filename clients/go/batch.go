@@ -56,13 +56,17 @@ func (q requests) readBatch(
 	isWhole := true
 	hasLostMoment := false
 	pending := parts
+	snapshot := readSnapshot{client: q.client}
+	defer snapshot.end()
 	startAgain := func() {
+		snapshot.end()
 		pending = parts
 		moment = nil
 		isWhole = true
 	}
 
 	for len(pending) > 0 {
+		snapshot.keep()
 		positions := pending[0]
 		pending = pending[1:]
 		request := &pb.BatchGetRequest{Keyspace: q.name, Options: options, HasMore: len(pending) > 0, Moment: moment}
@@ -70,7 +74,7 @@ func (q requests) readBatch(
 			request.Keys = append(request.Keys, []byte(keys[position]))
 		}
 		response, err := q.getBatch(ctx, h, request)
-		// A keyspace's first transaction ends a moment without a snapshot. The next attempt gets a snapshot.
+		// At a router of 0.2.0, a keyspace's first transaction ends a moment without a snapshot.
 		if hasCode(err, "NOT_WHOLE") && len(moment) > 0 && !hasLostMoment {
 			hasLostMoment = true
 			startAgain()
@@ -79,6 +83,7 @@ func (q requests) readBatch(
 		if err != nil {
 			return err
 		}
+		snapshot.observe(response.Snapshot)
 		if len(moment) == 0 {
 			moment = response.Moment
 		}
@@ -140,7 +145,7 @@ func (q requests) getBatch(ctx context.Context, h *history, request *pb.BatchGet
 	return response, nil
 }
 
-// writeMany applies unconditional puts, or else deletes, of different keys, in as many requests as they need.
+// writeMany applies puts, or else deletes, of different keys, in as many requests as they need.
 func (q requests) writeMany(ctx context.Context, writes []*pb.Write) error {
 	if err := checkOutsideTransaction(ctx); err != nil {
 		return err
@@ -160,7 +165,7 @@ func (q requests) writeMany(ctx context.Context, writes []*pb.Write) error {
 		}
 		failures = append(failures, ofBatch...)
 	}
-	return batchError(writes, failures)
+	return batchError(failures, func(index int) string { return string(writes[index].Key) })
 }
 
 // writeBatch applies writes that fit one request. It returns the failure of each write, or that of the request.
@@ -183,6 +188,9 @@ func (q requests) writeBatch(ctx context.Context, writes []*pb.Write) ([]error, 
 	for index, item := range items {
 		if item.GetOutcome().GetStored() != nil {
 			failures[index] = recreated()
+		}
+		if failed := item.GetOutcome().GetConditionFailed(); failed != nil {
+			failures[index] = conditionFailed(q.name, string(writes[index].Key), failed.GetCurrentVersion())
 		}
 		if isRepeated(item, r) {
 			repeats = append(repeats, index)
@@ -222,25 +230,26 @@ func (q requests) writeSingly(ctx context.Context, writes []*pb.Write, positions
 	singles.Wait()
 }
 
-// batchError has the kind of its first failure if nothing was applied.
-func batchError(writes []*pb.Write, failures []error) error {
+// batchError has the kind of its first failure if nothing was applied. nameOf names a write in Error.Failures.
+func batchError(failures []error, nameOf func(index int) string) error {
 	first := cmp.Or(failures...)
 	if first == nil {
 		return nil
 	}
 
 	combined := *asError(first)
+	combined.lookUp = nil
 	combined.Failures = map[string]error{}
 	for index, failure := range failures {
 		if failure != nil {
-			combined.Failures[string(writes[index].Key)] = failure
+			combined.Failures[nameOf(index)] = failure
 		}
 		if failure == nil || !asError(failure).NothingApplied() {
 			combined.kind = ErrIncomplete
 		}
 	}
 	const format = "%d of %d writes failed (see Error.Failures); one of them: %s"
-	combined.message = fmt.Sprintf(format, len(combined.Failures), len(writes), combined.message)
+	combined.message = fmt.Sprintf(format, len(combined.Failures), len(failures), combined.message)
 	return &combined
 }
 
@@ -250,12 +259,23 @@ func (q requests) batch(ctx context.Context, writes []*pb.Write) ([]*pb.BatchWri
 		request := &pb.BatchWriteRequest{Keyspace: q.name, Writes: writes, Idempotency: idempotency, Session: token}
 		return &pb.PipelineOp{Op: &pb.PipelineOp_BatchWrite{BatchWrite: request}}
 	})
+	items := answer.GetBatchWrite().GetItems()
+	for index, write := range writes {
+		switch {
+		case index >= len(items):
+			q.noteWrite(write, "", err)
+		case items[index].GetError() != nil:
+			q.noteWrite(write, "", itemFailure(items[index], r))
+		default:
+			q.noteWrite(write, appendedKey(write.Key, items[index].GetOutcome()), nil)
+		}
+	}
 	if err != nil {
 		return nil, nil, err
 	}
-	if len(answer.GetBatchWrite().GetItems()) != len(writes) {
+	if len(items) != len(writes) {
 		return nil, nil, malformedResponse()
 	}
 	q.observe(ctx, answer.GetBatchWrite().Receipts...)
-	return answer.GetBatchWrite().Items, r, nil
+	return items, r, nil
 }

@@ -17,7 +17,8 @@ func (q requests) writeLeaderless(ctx context.Context, writes []*pb.Write) ([]er
 	var batched, singles []int
 	for position, write := range writes {
 		if causal, ok := contexts[position]; ok {
-			batch = append(batch, &pb.Write{Key: write.Key, Mutation: write.Mutation, Context: causal})
+			sent := &pb.Write{Key: write.Key, Condition: write.Condition, Mutation: write.Mutation, Context: causal}
+			batch = append(batch, sent)
 			batched = append(batched, position)
 		} else {
 			singles = append(singles, position)

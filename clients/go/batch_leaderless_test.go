@@ -82,3 +82,11 @@ func TestALeaderlessBatchReplacesOnlyWhatTheClientHasRead(t *testing.T) {
 	equal(t, len(fails(t, err, fulcrum.ErrIncomplete).Failures), 1)
 	equal(t, valuesOf("read"), []string{"last"})
 }
+
+func TestALeaderlessBatchDoesNotDropACondition(t *testing.T) {
+	t.Parallel()
+	spec := &fulcrum.KeyspaceSpec{Mode: new("leaderless"), Groups: new(uint32(1))}
+	keys := must(db.CreateKeyspace(ctx, "no-conditions", spec))
+	conditions := fulcrum.Conditions(map[string]fulcrum.WriteOption{"a": fulcrum.IfExists()})
+	equal(t, fails(t, keys.PutMany(ctx, map[string][]byte{"a": nil}, conditions), fulcrum.ErrInvalid).Code, "NOT_IN_MODE")
+}

@@ -434,3 +434,23 @@ func TestTheCodeOfTheReadmeIsThatOfTheExamples(t *testing.T) {
 		}
 	}
 }
+
+func TestEachKeyOfABatchHasItsOwnCondition(t *testing.T) {
+	t.Parallel()
+	keys := plain(db)
+	a, b := must(keys.Put(ctx, "each/a", "old")), must(keys.Put(ctx, "each/b", "old"))
+	values := map[string]string{"each/a": "new", "each/b": "new", "each/c": "new"}
+	for _, wrong := range []map[string]fulcrum.WriteOption{{"other": fulcrum.IfAbsent()}, {"each/a": fulcrum.Blind()}} {
+		fails(t, keys.PutMany(ctx, values, fulcrum.Conditions(wrong)), fulcrum.ErrInvalid)
+	}
+
+	conditions := fulcrum.Conditions(map[string]fulcrum.WriteOption{
+		"each/a": fulcrum.IfVersion(a.Version), "each/b": fulcrum.IfAbsent(),
+	})
+	failures := fails(t, keys.PutMany(ctx, values, conditions), fulcrum.ErrIncomplete).Failures
+	equal(t, len(failures), 1)
+	equal(t, fails(t, failures["each/b"], fulcrum.ErrConditionFailed).CurrentVersion, b.Version)
+	for key, value := range map[string]string{"each/a": "new", "each/b": "old", "each/c": "new"} {
+		equal(t, must(keys.Get(ctx, key)).Value, value)
+	}
+}

@@ -56,6 +56,8 @@ type Client struct {
 	traceParent func(context.Context) string
 	token       *secret[string]
 	transport   credentials.TransportCredentials
+	// now is the clock of mirrors and of the snapshots of reads. Tests replace it.
+	now func() time.Time
 
 	routers routerChoice
 	// keyspaces has a *keyspace for each name, and leases is the set of each unreleased releaser.
@@ -65,7 +67,7 @@ type Client struct {
 	end      context.CancelFunc
 }
 
-// releaser is the lease of keys or of a snapshot.
+// releaser is a mirror, or the lease of keys or of a snapshot.
 type releaser interface{ release(context.Context) error }
 
 // New returns a client. It needs no cluster, because the first call connects. It fails with [ErrInvalid] if a setting is
@@ -75,7 +77,7 @@ func New(config Config) (*Client, error) {
 	if err := config.check(); err != nil {
 		return nil, err
 	}
-	c := &Client{timeout: config.Timeout, traceParent: config.TraceParent}
+	c := &Client{timeout: config.Timeout, traceParent: config.TraceParent, now: time.Now}
 	if c.traceParent == nil {
 		c.traceParent = func(context.Context) string { return "" }
 	}
@@ -105,8 +107,8 @@ func New(config Config) (*Client, error) {
 	return c, nil
 }
 
-// Close releases the client's leases, locks and snapshots, and closes its connections. Unfinished calls and watches
-// fail. It always returns nil, because keys that it cannot delete expire by themselves.
+// Close releases the client's leases, locks and snapshots, and closes its mirrors and connections. Unfinished calls and
+// watches fail. It always returns nil, because keys that it cannot delete expire by themselves.
 func (c *Client) Close() error {
 	var releases sync.WaitGroup
 	for each := range c.leases.Range {
@@ -187,5 +189,7 @@ func (c *Client) DropKeyspace(ctx context.Context, name string) error {
 	ctx, cancel := c.limit(ctx)
 	defer cancel()
 	request := &pb.DropKeyspaceRequest{Name: name}
-	return c.unary(ctx, &retries{mayRepeat: never}, "Admin/DropKeyspace", request, &pb.DropKeyspaceResponse{})
+	err := c.unary(ctx, &retries{mayRepeat: never}, "Admin/DropKeyspace", request, &pb.DropKeyspaceResponse{})
+	c.Keyspace(name).noteRangeWrite(Range{}, err)
+	return err
 }

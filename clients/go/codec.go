@@ -3,6 +3,7 @@ package fulcrum
 import (
 	"errors"
 	"slices"
+	"strconv"
 	"time"
 	"unicode/utf8"
 
@@ -81,7 +82,7 @@ func (c Codec[V]) decode(key string, stored *pb.Value) (Entry[V], error) {
 func (c Codec[V]) decodeOnly(key string, values []*pb.Value) (Entry[V], error) {
 	switch len(values) {
 	case 0:
-		return Entry[V]{Key: key}, newError(ErrNotFound, "NOT_FOUND", "the key %q has no value", key)
+		return Entry[V]{Key: key}, notFound(key)
 	case 1:
 		return c.decode(key, values[0])
 	default:
@@ -126,6 +127,11 @@ func valuesOf(value *pb.Value, siblings []*pb.Value) []*pb.Value {
 		return siblings
 	}
 	return []*pb.Value{value}
+}
+
+// notFound does without the package fmt, which would take longer than the read of a mirror.
+func notFound(key string) error {
+	return &Error{Code: "NOT_FOUND", kind: ErrNotFound, message: "the key " + strconv.Quote(key) + " has no value"}
 }
 
 func conflict(key string, values []*pb.Value) error {

@@ -167,7 +167,7 @@ func (c *Client) begin(ctx context.Context, h *history, aborted *Tx, takesLocks 
 	if aborted != nil {
 		// Older transactions win conflicts, so every attempt keeps the age of the first one.
 		reads.firstAttempt = cmp.Or(aborted.reader.firstAttempt, aborted.reader.id)
-		isReadOnly := len(aborted.written)+len(aborted.conditions)+len(aborted.fences) == 0
+		isReadOnly := aborted.writeCount+len(aborted.conditions)+len(aborted.fences) == 0
 		if takesLocks || isReadOnly {
 			reads.prefetch(ctx, aborted.reader, isReadOnly)
 		}
@@ -236,7 +236,8 @@ func (tx *Tx) combineWrites(ctx context.Context) ([]*pb.CommitRequest_KeyWrite, 
 		return nil, err
 	}
 
-	var writes []*pb.CommitRequest_KeyWrite
+	// The first write names the home group, which must be that of the appends.
+	writes := slices.Clone(tx.appends)
 	for _, state := range tx.written {
 		write, err := state.combineSteps()
 		if err != nil {
@@ -306,6 +307,16 @@ func (tx *Tx) send(ctx context.Context, request *pb.CommitRequest) (*pb.CommitRe
 	}
 	call := &pb.TransactionCall{Call: &pb.TransactionCall_Commit{Commit: request}}
 	answer, err := tx.client.callTransactions(ctx, tx.reader.history, r, call)
+	if answer.GetCommit().GetConditionFailed() == nil {
+		var keys []string
+		for _, key := range answer.GetCommit().GetCommitted().GetAppendedKeys() {
+			keys = append(keys, string(key))
+		}
+		tx.mu.Lock()
+		tx.appendedKeys = keys
+		tx.mu.Unlock()
+		tx.client.noteCommit(request, keys, err)
+	}
 	return answer.GetCommit(), err
 }
 
@@ -315,12 +326,20 @@ func (tx *Tx) settle(ctx context.Context, commit *pb.CommitRequest, cause *Error
 	home := &pb.KeyRef{Keyspace: commit.Writes[0].Keyspace, Key: commit.Writes[0].Write.Key}
 	request := &pb.TransactionOutcomeRequest{Id: commit.Id, FirstWritten: home, FirstWrittenVerified: true, Settle: true}
 
-	isCommitted, err := tx.lookUp(ctx, tx.reader.history, request)
+	lookUp := func(ctx context.Context, h *history) (bool, error) {
+		isCommitted, err := tx.lookUp(ctx, h, request)
+		if isCommitted {
+			tx.client.noteCommit(commit, tx.AppendedKeys(), nil)
+		}
+		return isCommitted, err
+	}
+
+	isCommitted, err := lookUp(ctx, tx.reader.history)
 	switch {
 	case err != nil:
 		const format = "the transaction may have committed (%s); call LookUp of this error before you run it again"
 		failure := unknownOutcome(format, summary(cause)).causedBy(cause.cause)
-		failure.lookUp = func(ctx context.Context) (bool, error) { return tx.lookUp(ctx, nil, request) }
+		failure.lookUp = func(ctx context.Context) (bool, error) { return lookUp(ctx, nil) }
 		return failure
 	case isCommitted:
 		return nil
@@ -349,10 +368,18 @@ func (tx *Tx) lookUp(ctx context.Context, h *history, request *pb.TransactionOut
 	if !isCommitted && outcome.State != pb.TransactionOutcomeResponse_STATE_ABORTED {
 		return false, unknownOutcome("the outcome is unknown (%v); read the keys of the transaction", outcome.State)
 	}
+
+	// A lookup has only the number of the first append. Each further one has the next.
+	var keys []string
+	for _, part := range outcome.Parts {
+		for index := 0; part.FirstAppended != nil && index < len(tx.appends); index++ {
+			keys = append(keys, string(tx.appends[index].Write.Key)+Key(int64(*part.FirstAppended)+int64(index)))
+		}
+	}
 	if len(outcome.Parts) > 0 {
 		tx.mu.Lock()
 		defer tx.mu.Unlock()
-		tx.version, tx.receipt = outcome.Parts[0].Version, outcome.Receipt
+		tx.version, tx.receipt, tx.appendedKeys = outcome.Parts[0].Version, outcome.Receipt, keys
 	}
 	return isCommitted, nil
 }

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	pb "fulcrum.example/fulcrum/fulcrumpb"
 	"google.golang.org/grpc/codes"
@@ -17,7 +18,7 @@ import (
 var (
 	// ErrNotFound means that the key has no value.
 	ErrNotFound = errors.New("the key has no value")
-	// ErrConditionFailed means that a condition or a lower bound did not hold.
+	// ErrConditionFailed means that a condition or a bound did not hold.
 	ErrConditionFailed = errors.New("a condition did not hold")
 	// ErrInvalid means that the request was rejected, and would fail again, except after NOT_WHOLE. [Error.Code] gives
 	// the reason.
@@ -53,7 +54,9 @@ type Error struct {
 	Key string
 	// CurrentVersion is the version of the key whose condition has failed. It is 0 if the key had no value.
 	CurrentVersion uint64
-	// Failures has the error of each failed write of a batch, by key.
+	// ExpiresAt is the expiry of the counter whose bound has refused a plain increment. It is zero for no expiry.
+	ExpiresAt time.Time
+	// Failures has the error of each failed write of a batch, by key. An append has its index in decimal instead.
 	Failures map[string]error
 
 	kind    error
@@ -79,11 +82,12 @@ func (e *Error) NothingApplied() bool {
 	return e.kind != ErrUnknownOutcome && e.kind != ErrIncomplete && (e.kind != ErrLeaseLost || e.isFence)
 }
 
-// LookUp reports whether a transaction with an unknown outcome has committed. It aborts an undecided one. It fails if
-// the outcome is still unknown, and with [ErrInvalid] for the errors of other calls.
-func (e *Error) LookUp(ctx context.Context) (committed bool, err error) {
+// LookUp reports whether a transaction or a write with an unknown outcome was applied. It aborts an undecided
+// transaction, but a write that has not arrived can still be applied. It fails with [ErrUnknownOutcome] if the outcome
+// is still unknown. Batches, range deletes, locks and leaderless writes have no lookup, which is [ErrInvalid].
+func (e *Error) LookUp(ctx context.Context) (applied bool, err error) {
 	if e.lookUp == nil {
-		return false, invalid("only the unknown outcome of a transaction can be looked up; read the key instead")
+		return false, invalid("only a transaction or a write of one key can be looked up; read the keys instead")
 	}
 	return e.lookUp(ctx)
 }

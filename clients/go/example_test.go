@@ -125,6 +125,28 @@ func ExampleClient_Snapshot() {
 	// Output: 100
 }
 
+func ExampleKeyspace_Mirror() {
+	ctx := context.Background()
+	config := fulcrum.Typed(db.Keyspace("shop"), fulcrum.Text)
+	if _, err := config.Put(ctx, "flag/new-checkout", "on"); err != nil {
+		log.Fatal(err)
+	}
+
+	options := fulcrum.MirrorOptions{Prefix: "flag/", MaxStale: 10 * time.Second, IfUnreachable: 5 * time.Minute}
+	flags, err := config.Mirror(ctx, options) // loads the prefix, and follows it
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer flags.Close()
+
+	entry, err := flags.Get(ctx, "flag/new-checkout") // from memory
+	if err != nil {
+		log.Fatal(err)
+	}
+	fmt.Println(entry.Value, entry.Receipt.Basis) // Receipt.StalenessUs is the proven age
+	// Output: on STALENESS_BASIS_MIRROR
+}
+
 func ExampleKeyspace_Watch() {
 	config := fulcrum.Typed(db.Keyspace("shop"), fulcrum.Text)
 	if _, err := config.Put(ctx, "app/colour", "green"); err != nil {
@@ -146,6 +168,32 @@ func ExampleKeyspace_Watch() {
 		fmt.Println(event.Kind, event.Key, event.Value)
 	}
 	// Output: current app/colour green
+}
+
+func ExampleKeyspace_Follow() {
+	chat := fulcrum.Typed(db.Keyspace("shop"), fulcrum.Text)
+
+	room := fulcrum.Key("chat", fulcrum.Partition("lobby"))
+	hello, err := chat.Append(ctx, room, "hello")
+	if err != nil {
+		log.Fatal(err)
+	}
+	if _, err := chat.AppendMany(ctx, room, []string{"tea?", "bye"}); err != nil {
+		log.Fatal(err)
+	}
+
+	for entry, err := range chat.Follow(ctx, room, hello.Key) {
+		if err != nil {
+			log.Fatal(err)
+		}
+		fmt.Println(entry.Value)
+		if entry.Value == "bye" {
+			break // the loop would wait for new entries
+		}
+	}
+	// Output:
+	// tea?
+	// bye
 }
 
 func ExampleKeyspace_Lock() {

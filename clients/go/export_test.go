@@ -3,6 +3,7 @@ package fulcrum
 import (
 	"context"
 	"net"
+	"sync/atomic"
 	"time"
 )
 
@@ -17,6 +18,22 @@ func init() {
 		return net.DefaultResolver.LookupHost(ctx, host)
 	}
 }
+
+// SkipTime returns a function that advances the clock of the client's mirrors and reads, as if the process had paused.
+// Call it before the client's first call.
+func (c *Client) SkipTime() func(time.Duration) {
+	var skipped atomic.Int64
+	c.now = func() time.Time { return time.Now().Add(time.Duration(skipped.Load())) }
+	return func(by time.Duration) { skipped.Add(int64(by)) }
+}
+
+// Suspend acts as if only the wall clock had advanced.
+func (m *Mirror[V]) Suspend(length time.Duration) {
+	m.copy.locked(func() { m.copy.proof.sentAtWall -= int64(length) })
+}
+
+// Lifetime ends when the mirror stops following the cluster.
+func (m *Mirror[V]) Lifetime() context.Context { return m.copy.lifetime }
 
 // Age moves the last renewal into the past, as if the process had paused.
 func (l *Lock) Age(by time.Duration) { l.renewedAt.Store(new(l.renewedAt.Load().Add(-by))) }

@@ -7,6 +7,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"runtime"
 	"strings"
 	"testing"
 	"time"
@@ -55,7 +56,7 @@ func TestALeaderlessIncrementIsNotRepeated(t *testing.T) {
 	wait := inBackground(func() error { return errOf(client.Keyspace("counters").Increment(ctx, "n", 1)) })
 	until(t, func() bool { return string(must(counters.Get(ctx, "n")).Value) == "2" })
 	proxy.cut()
-	fails(t, wait(), fulcrum.ErrUnknownOutcome)
+	fails(t, errOf(fails(t, wait(), fulcrum.ErrUnknownOutcome).LookUp(ctx)), fulcrum.ErrInvalid)
 }
 
 func TestCancelledCallsSayWhatTheyMayHaveApplied(t *testing.T) {
@@ -73,12 +74,17 @@ func TestCancelledCallsSayWhatTheyMayHaveApplied(t *testing.T) {
 	until(t, isLocked)
 	cancel()
 
-	fails(t, fails(t, put(), fulcrum.ErrUnknownOutcome), context.Canceled)
+	unknownPut := fails(t, fails(t, put(), fulcrum.ErrUnknownOutcome), context.Canceled)
 	fails(t, lock(), context.Canceled)
 	equal(t, fails(t, errOf(keys.Put(cancelled, "cancel/unsent", "")), context.Canceled).NothingApplied(), true)
 	unknown := fails(t, commit(), fulcrum.ErrUnknownOutcome)
 	proxy.cut()
 	equal(t, must(unknown.LookUp(ctx)), true)
+
+	// A later write to the same group must not end the outcome.
+	runtime.GC()
+	must(keys.Put(ctx, "cancel/put", "later"))
+	equal(t, must(unknownPut.LookUp(ctx)), true)
 
 	// The client releases the lock that it got after the cancellation.
 	until(t, func() bool { return !isLocked() })

@@ -46,6 +46,14 @@ type scriptedRouters struct {
 	script    []string
 	histories []*pb.CallHistory
 	batches   []*pb.BatchGetRequest
+	// snapshotCalls has each KeepSnapshot and EndSnapshot, as in "keep TOKEN".
+	snapshotCalls []string
+	// watchStarts has the field current_after of each watch.
+	watchStarts []string
+	// reads has the options of each get.
+	reads []*pb.ReadOptions
+	// serveMirror returns the response to a call of Kv.Mirror.
+	serveMirror func(context.Context, *pb.MirrorRequest) (*pb.MirrorResponse, error)
 
 	addresses []string
 	arrivals  []arrival
@@ -127,6 +135,14 @@ func (s *scriptedRouters) serve(_ any, stream grpc.ServerStream) error {
 		})
 	case "Admin/GetKeyspace":
 		reply(stream, &pb.Keyspace{}, "options {mode: MODE_SYNC} may_repeat_puts: true")
+	case "Kv/KeepSnapshot":
+		return s.serveSnapshotCall(stream, "keep ", &pb.KeepSnapshotRequest{})
+	case "Kv/EndSnapshot":
+		return s.serveSnapshotCall(stream, "end ", &pb.EndSnapshotRequest{})
+	case "Kv/Mirror":
+		return s.serveMirrorCall(stream)
+	case "Kv/Watch":
+		return s.serveWatch(stream)
 	case "Kv/Scan":
 		return s.serveSingle(stream, &pb.ScanPage{})
 	case "Transactions/GetOutcome":
@@ -141,6 +157,53 @@ func (s *scriptedRouters) serve(_ any, stream grpc.ServerStream) error {
 		}
 	}
 	return nil
+}
+
+func (s *scriptedRouters) serveMirrorCall(stream grpc.ServerStream) error {
+	request := &pb.MirrorRequest{}
+	if err := stream.RecvMsg(request); err != nil {
+		return err
+	}
+	s.mu.Lock()
+	serve := s.serveMirror
+	s.mu.Unlock()
+	if serve == nil {
+		return status.Error(codes.Unimplemented, "")
+	}
+	response, err := serve(stream.Context(), request)
+	if err != nil {
+		return err
+	}
+	return stream.SendMsg(response)
+}
+
+// serveWatch sends each line of its response as a message, except for the last one, which is the code of the error.
+func (s *scriptedRouters) serveWatch(stream grpc.ServerStream) error {
+	request := &pb.WatchRequest{}
+	if err := stream.RecvMsg(request); err != nil {
+		return err
+	}
+	s.locked(func() { s.watchStarts = append(s.watchStarts, string(request.CurrentAfter)) })
+	lines := strings.Split(s.next(nil), "\n")
+	for _, line := range lines[:len(lines)-1] {
+		reply(stream, &pb.WatchResponse{}, line)
+	}
+	details := &pb.Error{Code: lines[len(lines)-1], Action: pb.ErrorAction_ERROR_ACTION_FIX_REQUEST}
+	if details.Code == "OVERLOADED" {
+		return transientStatus(details.Code)
+	}
+	return must(status.New(codes.FailedPrecondition, "scripted").WithDetails(details)).Err()
+}
+
+// serveSnapshotCall fails, which no read may notice.
+func (s *scriptedRouters) serveSnapshotCall(
+	stream grpc.ServerStream, verb string, request interface{ GetSnapshot() []byte },
+) error {
+	if err := stream.RecvMsg(request); err != nil {
+		return err
+	}
+	s.locked(func() { s.snapshotCalls = append(s.snapshotCalls, verb+string(request.GetSnapshot())) })
+	return status.Error(codes.InvalidArgument, "scripted")
 }
 
 func (s *scriptedRouters) serveSingle(stream grpc.ServerStream, response proto.Message) error {
@@ -165,6 +228,9 @@ func (s *scriptedRouters) serveKeys(stream grpc.ServerStream) error {
 	for request := new(pb.PipelineRequest); stream.RecvMsg(request) == nil; {
 		for _, op := range request.Ops {
 			s.locked(func() { s.arrivals = append(s.arrivals, s.arrivalOf(stream, op.GetPut().GetIdempotency())) })
+			if get := op.GetGet(); get != nil {
+				s.locked(func() { s.reads = append(s.reads, get.Options) })
+			}
 			if batch := op.GetBatchGet(); batch != nil {
 				s.locked(func() { s.batches = append(s.batches, batch) })
 			}

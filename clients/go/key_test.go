@@ -3,16 +3,21 @@ package fulcrum_test
 import (
 	"encoding/hex"
 	"encoding/json"
+	"math"
 	"os"
 	"strconv"
 	"testing"
+	"time"
+	"uuid"
 
 	"fulcrum.example/fulcrum"
 )
 
 type vectorPart struct {
-	Bytes, Text, Int *string
-	Partition        *vectorPart
+	Bytes, Text, Int, Float, UUID *string
+	Bool                          *bool
+	Time                          *time.Time
+	Partition                     *vectorPart
 }
 
 func (p vectorPart) value() any {
@@ -23,6 +28,14 @@ func (p vectorPart) value() any {
 		return *p.Text
 	case p.Int != nil:
 		return must(strconv.ParseInt(*p.Int, 10, 64))
+	case p.Float != nil:
+		return must(strconv.ParseFloat(*p.Float, 64))
+	case p.Bool != nil:
+		return *p.Bool
+	case p.UUID != nil:
+		return fulcrum.UUID(uuid.MustParse(*p.UUID))
+	case p.Time != nil:
+		return *p.Time
 	default:
 		return fulcrum.Partition(p.Partition.value())
 	}
@@ -62,9 +75,22 @@ func TestKeysAcceptNamedTypesAndAnyString(t *testing.T) {
 	equal(t, must(fulcrum.Parts(key)), []any{"a", int64(7), []byte{1, 2}, []byte{0xff}})
 }
 
+func TestEqualValuesGiveOneKey(t *testing.T) {
+	early := time.Unix(0, -1).In(time.FixedZone("", 3600))
+	equal(t, fulcrum.Key(math.Copysign(0, -1), float32(9.5), early), fulcrum.Key(0.0, 9.5, time.UnixMicro(-1)))
+}
+
+func TestAUUIDOfAnotherPackageStaysBytes(t *testing.T) {
+	id := uuid.Max()
+	equal(t, fulcrum.Key(id), fulcrum.Key(id[:]))
+}
+
 func TestKeysRejectOtherTypes(t *testing.T) {
 	one := fulcrum.Partition(1)
-	for _, parts := range [][]any{{1.5}, {true}, {nil}, {uint64(1)}, {[]string{"a"}}, {one, one}, {fulcrum.Partition(one)}} {
+	for _, parts := range [][]any{
+		{math.NaN()}, {time.Time{}.Add(-1)}, {time.Unix(1<<62, 0)},
+		{nil}, {uint64(1)}, {[]string{"a"}}, {one, one}, {fulcrum.Partition(one)},
+	} {
 		func() {
 			defer func() { equal(t, recover() != nil, true) }()
 			fulcrum.Key(parts...)

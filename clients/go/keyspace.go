@@ -1,6 +1,7 @@
 package fulcrum
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -26,8 +27,10 @@ type Keyspace[V any] struct {
 	codec Codec[V]
 }
 
-// Written is the result of a put or delete.
+// Written is the result of a put, delete or append.
 type Written struct {
+	// Key is the key that an append has created. It is empty after other writes.
+	Key string
 	// Version is 0 in leaderless keyspaces.
 	Version uint64
 	// Existed is set if the key had a value before. It is never set in leaderless keyspaces.
@@ -135,26 +138,37 @@ func (q requests) apply(ctx context.Context, write *pb.Write) (Written, error) {
 	ctx, cancel := q.client.limit(ctx)
 	defer cancel()
 	written, err := q.write(ctx, write)
-	applied := written.GetOutcome().GetApplied()
-	stored := written.GetOutcome().GetStored()
+	outcome := written.GetOutcome()
+	applied, stored := outcome.GetApplied(), outcome.GetStored()
 	return Written{
-		Version: applied.GetVersion(), Existed: applied.GetExisted(),
+		Key: appendedKey(write.Key, outcome), Existed: applied.GetExisted(),
+		Version: cmp.Or(applied.GetVersion(), outcome.GetAppended().GetVersion()),
 		Context: stored.GetContext(), Siblings: int(stored.GetSiblings()), Receipt: written.GetReceipt(),
 	}, err
 }
 
 // Increment adds to a counter, and returns its new value. A counter is an int64 in decimal, and starts at 0. The options
-// are [AtLeast], and a [TTL] for the case that the increment creates the key. It fails with [ErrConditionFailed] if the
-// result would be below the bound, and with [ErrInvalid] if the value is no counter or would overflow.
+// are [AtLeast], [AtMost], and a [TTL] for the case that the increment creates the key. It fails with
+// [ErrConditionFailed] beyond a bound, and with [ErrInvalid] if the value is no counter or would overflow.
 func (k *Keyspace[V]) Increment(ctx context.Context, key string, by int64, options ...WriteOption) (int64, error) {
-	parsed, err := parseOptions("Increment", options, ttlOption, boundOption)
+	value, _, err := k.IncrementWithExpiry(ctx, key, by, options...)
+	return value, err
+}
+
+// IncrementWithExpiry is like [Keyspace.Increment], but also returns the counter's expiry, or the zero time for none.
+// After [ErrConditionFailed], [Error.ExpiresAt] has the expiry.
+func (k *Keyspace[V]) IncrementWithExpiry(
+	ctx context.Context, key string, by int64, options ...WriteOption,
+) (value int64, expiresAt time.Time, _ error) {
+	parsed, err := parseOptions("Increment", options, ttlOption, atLeastOption, atMostOption)
 	if err != nil {
-		return 0, err
+		return 0, time.Time{}, err
 	}
 	ctx, cancel := k.client.limit(ctx)
 	defer cancel()
 	written, err := k.write(ctx, parsed.increment(key, by))
-	return written.GetOutcome().GetIncremented().GetValue(), err
+	counter := written.GetOutcome().GetIncremented()
+	return counter.GetValue(), timeOf(counter.GetExpiresAtMs()), err
 }
 
 // Update replaces the values of a key with the result of merge. The slice is empty if the key has no value, and has
@@ -310,12 +324,17 @@ func (k *Keyspace[V]) GetMany(ctx context.Context, keys []string, options ...Rea
 	return k.codec.decodeMany(keys, values)
 }
 
-// PutMany sets any number of keys, in as many requests as they need. Its option is [TTL] or [KeepExpiry]. By default,
-// the values never expire. It is not atomic: after [ErrIncomplete], [Error.Failures] names the failed writes.
+// PutMany sets any number of keys, in as many requests as they need. Its options are [Conditions], and [TTL] or
+// [KeepExpiry]. By default, the values never expire. It is not atomic: [Error.Failures] names the failed writes.
 func (k *Keyspace[V]) PutMany(ctx context.Context, values map[string]V, options ...WriteOption) error {
-	parsed, err := parseOptions("PutMany", options, ttlOption, keepOption)
+	parsed, err := parseOptions("PutMany", options, ttlOption, keepOption, perKeyOption)
 	if err != nil {
 		return err
+	}
+	for key := range parsed.perKey {
+		if _, isWritten := values[key]; !isWritten {
+			return invalid("the batch does not write %q, which has a condition; give conditions only for its keys", key)
+		}
 	}
 
 	writes := make([]*pb.Write, 0, len(values))
@@ -324,6 +343,7 @@ func (k *Keyspace[V]) PutMany(ctx context.Context, values map[string]V, options 
 		if err != nil {
 			return err
 		}
+		parsed.condition = parsed.perKey[key]
 		writes = append(writes, parsed.put(key, encoded))
 	}
 

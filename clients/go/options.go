@@ -97,8 +97,10 @@ const (
 	ttlOption       optionKind = "TTL"
 	keepOption      optionKind = "KeepExpiry"
 	conditionOption optionKind = "one of IfAbsent, IfExists, IfVersion and IfValue"
+	perKeyOption    optionKind = "Conditions"
 	holderOption    optionKind = "Holder"
-	boundOption     optionKind = "AtLeast"
+	atLeastOption   optionKind = "AtLeast"
+	atMostOption    optionKind = "AtMost"
 	contextOption   optionKind = "Blind or Replacing"
 )
 
@@ -106,7 +108,9 @@ type writeOptions struct {
 	ttlMs      uint64
 	keepExpiry bool
 	condition  *pb.Condition
+	perKey     map[string]*pb.Condition
 	atLeast    *int64
+	atMost     *int64
 	holder     string
 	// context is nil if the client chooses it.
 	context []byte
@@ -171,10 +175,34 @@ func IfValue(value []byte) WriteOption {
 	return onlyIf(&pb.Condition{Must: &pb.Condition_Value{Value: slices.Clone(value)}})
 }
 
+// Conditions gives some or all keys of [Keyspace.PutMany] a condition of their own, such as [IfVersion]. One that does
+// not hold fails only its write.
+func Conditions(byKey map[string]WriteOption) WriteOption {
+	return WriteOption{perKeyOption, func(options *writeOptions) error {
+		options.perKey = make(map[string]*pb.Condition, len(byKey))
+		for key, option := range byKey {
+			parsed, err := parseOptions("Conditions", []WriteOption{option}, conditionOption)
+			if err != nil {
+				return err
+			}
+			options.perKey[key] = parsed.condition
+		}
+		return nil
+	}}
+}
+
 // AtLeast is the condition that a counter has at least this value after the increment.
 func AtLeast(bound int64) WriteOption {
-	return WriteOption{boundOption, func(options *writeOptions) error {
+	return WriteOption{atLeastOption, func(options *writeOptions) error {
 		options.atLeast = &bound
+		return nil
+	}}
+}
+
+// AtMost is the condition that a counter has at most this value after the increment.
+func AtMost(bound int64) WriteOption {
+	return WriteOption{atMostOption, func(options *writeOptions) error {
+		options.atMost = &bound
 		return nil
 	}}
 }
@@ -227,7 +255,12 @@ func (o writeOptions) delete(key string) *pb.Write {
 	return &pb.Write{Key: []byte(key), Condition: o.condition, Context: o.context, Mutation: remove}
 }
 
+func (o writeOptions) append(prefix string, value []byte) *pb.Write {
+	mutation := &pb.Write_Append_{Append: &pb.Write_Append{Value: value, TtlMs: o.ttlMs}}
+	return &pb.Write{Key: []byte(prefix), Mutation: mutation}
+}
+
 func (o writeOptions) increment(key string, by int64) *pb.Write {
-	increment := &pb.Write_Increment{By: by, TtlMs: o.ttlMs, AtLeast: o.atLeast}
+	increment := &pb.Write_Increment{By: by, TtlMs: o.ttlMs, AtLeast: o.atLeast, AtMost: o.atMost}
 	return &pb.Write{Key: []byte(key), Mutation: &pb.Write_Increment_{Increment: increment}}
 }

@@ -3,6 +3,7 @@ package fulcrum
 import (
 	"context"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -19,6 +20,8 @@ type keyspace struct {
 	defaultSession *session
 	description    *cached[*pb.Keyspace]
 	contexts       causalContexts
+	// mirrors is the set of each *mirrorCopy that follows the keyspace.
+	mirrors sync.Map
 	// lastMode is the mode in the last receipt, or 0.
 	lastMode atomic.Int32
 	// hasOtherDefault is set once a receipt has shown that Session is not the default level.
@@ -225,7 +228,7 @@ func (q requests) write(ctx context.Context, write *pb.Write) (*pb.WriteResponse
 	if err := checkOutsideTransaction(ctx); err != nil {
 		return nil, err
 	}
-	if write.Condition != nil || write.GetIncrement() != nil {
+	if write.Condition != nil || write.GetIncrement() != nil || write.GetAppend() != nil {
 		return q.writeOne(ctx, write, nil)
 	}
 	known, isKnown := q.takeKnownContext(write)
@@ -282,7 +285,13 @@ func (q requests) writeOne(ctx context.Context, write *pb.Write, causal []byte) 
 		if add := write.GetIncrement(); add != nil {
 			return &pb.PipelineOp{Op: &pb.PipelineOp_Increment{Increment: &pb.IncrementRequest{
 				Keyspace: q.name, Key: write.Key, Idempotency: idempotency, Session: token,
-				By: add.By, TtlMs: add.TtlMs, AtLeast: add.AtLeast,
+				By: add.By, TtlMs: add.TtlMs, AtLeast: add.AtLeast, AtMost: add.AtMost,
+			}}}
+		}
+		if row := write.GetAppend(); row != nil {
+			return &pb.PipelineOp{Op: &pb.PipelineOp_Append{Append: &pb.AppendRequest{
+				Keyspace: q.name, Prefix: write.Key, Idempotency: idempotency, Session: token,
+				Value: row.Value, TtlMs: row.TtlMs,
 			}}}
 		}
 		if put := write.GetPut(); put != nil {
@@ -297,6 +306,7 @@ func (q requests) writeOne(ctx context.Context, write *pb.Write, causal []byte) 
 			Condition: write.Condition, Context: causal,
 		}}}
 	})
+	q.noteWrite(write, appendedKey(write.Key, answer.GetWrite().GetOutcome()), err)
 	if err != nil {
 		return nil, err
 	}
@@ -307,7 +317,9 @@ func (q requests) writeOne(ctx context.Context, write *pb.Write, causal []byte) 
 	}
 	q.observe(ctx, written.Receipt)
 	if failed := written.Outcome.GetConditionFailed(); failed != nil {
-		return nil, conditionFailed(q.name, string(write.Key), failed.GetCurrentVersion())
+		failure := conditionFailed(q.name, string(write.Key), failed.GetCurrentVersion())
+		failure.ExpiresAt = timeOf(failed.ExpiresAtMs)
+		return nil, failure
 	}
 
 	q.rememberStored(write, written.Outcome.GetStored())
@@ -347,6 +359,9 @@ func (q requests) send(
 			return err == nil && found.MayRepeatPuts
 		}}
 		answer, err := q.call(ctx, h, r, operation)
+		if hasCode(err, "UNKNOWN") && keyOf(operation) != nil {
+			return nil, r, q.withLookUp(*asError(err), keyOf(operation), id, idempotency)
+		}
 		id.endWrite(idempotency)
 
 		// After these errors, no attempt is in doubt, so the write can use a new id.

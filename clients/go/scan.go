@@ -76,8 +76,9 @@ func (k *Keyspace[V]) Scan(ctx context.Context, keys Range, options ...ReadOptio
 		// A scan that ends early covers its range only through its last row.
 		covered, all := noteRange(ctx, nil, k.name), spanOf(keys)
 		count, isAbandoned := 0, false
-		err := k.scan(ctx, keys, options, false, func(page *pb.ScanPage) bool {
+		err := k.scan(ctx, keys, options, false, func(page *pb.ScanPage, snapshot *readSnapshot) bool {
 			for _, row := range page.Rows {
+				snapshot.keep()
 				k.contexts.take(row.Key)
 				count++
 				if covered != nil {
@@ -107,16 +108,17 @@ func (k *Keyspace[V]) Count(ctx context.Context, keys Range, options ...ReadOpti
 	noteRange(ctx, nil, k.name).set(spanOf(keys))
 
 	count := 0
-	err := k.scan(ctx, keys, options, true, func(page *pb.ScanPage) bool {
+	err := k.scan(ctx, keys, options, true, func(page *pb.ScanPage, _ *readSnapshot) bool {
 		count += int(page.Count)
 		return true
 	})
 	return count, err
 }
 
-// scan passes the pages of a resolved range to consume, until that returns false.
+// scan passes the pages of a resolved range to consume, until that returns false. A consumer that can be slow
+// must keep the snapshot.
 func (q requests) scan(
-	ctx context.Context, keys Range, given []ReadOption, countOnly bool, consume func(*pb.ScanPage) bool,
+	ctx context.Context, keys Range, given []ReadOption, countOnly bool, consume func(*pb.ScanPage, *readSnapshot) bool,
 ) error {
 	options, err := q.readOptions(given)
 	if err != nil {
@@ -142,19 +144,28 @@ func (q requests) scan(
 
 	pages := resumable{lifetime: context.WithoutCancel(ctx), method: "Kv/Scan", request: request, history: h}
 	defer pages.close()
-	// The application can pause for any time, and the router keeps the cut of a whole scan only for an open stream.
+	snapshot := &readSnapshot{client: q.client}
+	defer snapshot.end()
+
+	// The application can pause for any time, and a router of 0.2.0 keeps a cut only for an open stream.
 	var heldBack *pb.ScanPage
-	for holdsBack := slices.ContainsFunc(page.Receipts, mayBeOfCut); ; holdsBack = false {
+	for holdsBack := len(page.Snapshot) == 0 && slices.ContainsFunc(page.Receipts, mayBeOfCut); ; holdsBack = false {
+		snapshot.observe(page.Snapshot)
+		isLast := len(page.ResumeToken) == 0 || (keys.Limit > 0 && page.Count >= request.Limit)
+		if isLast {
+			snapshot.end()
+		}
+		snapshot.keep()
+
 		q.observe(ctx, page.Receipts...)
-		if heldBack != nil && !consume(heldBack) {
+		if heldBack != nil && !consume(heldBack, snapshot) {
 			return nil
 		}
 		heldBack = nil
 
-		isLast := len(page.ResumeToken) == 0 || (keys.Limit > 0 && page.Count >= request.Limit)
 		if holdsBack && !isLast {
 			heldBack = page
-		} else if !consume(page) || isLast {
+		} else if !consume(page, snapshot) || isLast {
 			return nil
 		}
 
@@ -192,7 +203,8 @@ type Deleted struct {
 }
 
 // DeleteRange deletes the keys of a range page by page, not atomically. The client's timeout applies to each page.
-// After [ErrUnknownOutcome], some keys may remain: repeat the call.
+// After [ErrUnknownOutcome], some keys may remain: repeat the call. Except in leaderless keyspaces, it spares what is
+// written after its first page. A repeated call does not.
 //
 // The range needs a Prefix, or both Start and End, or all three. Any other range fails with [ErrInvalid], because a
 // variable that is empty by mistake would widen it.
@@ -239,9 +251,11 @@ func (q requests) deleteRange(ctx context.Context, request *pb.DeleteRangeReques
 	pages.history = newHistory()
 	defer pages.close()
 
+	keys := Range{Prefix: string(request.Prefix), Start: string(request.Start), End: string(request.End)}
 	for {
 		page := &pb.DeleteRangeProgress{}
 		err := q.nextPage(ctx, &pages, &retries{mayRepeat: always}, page)
+		q.noteRangeWrite(keys, err)
 		// A page that counts 0 keys can be the retry of one whose response was lost.
 		if errors.Is(err, ErrInvalid) && len(request.ResumeToken) == 0 {
 			return total, err

@@ -33,11 +33,11 @@ type step struct {
 	TTL                                         int    `json:"ttl_ms"`
 	Within                                      int    `json:"within_ms"`
 	AtLeast                                     *int64 `json:"at_least"`
+	AtMost                                      *int64 `json:"at_most"`
 	By                                          int64
-	If, Level                                   any
+	If, Level, Values                           any
 	Accept                                      []any
 	Keys, Keyspaces                             []string
-	Values                                      map[string]string
 	Options                                     *fulcrum.KeyspaceSpec
 	Steps, Meanwhile                            []object
 	Expect                                      object
@@ -49,6 +49,7 @@ type scenario struct {
 	locks     map[string]*fulcrum.Lock
 	watches   map[string]*fulcrum.Watch[string]
 	snapshots map[string]*fulcrum.Snapshot
+	followers map[string]func() (fulcrum.Entry[string], error, bool)
 }
 
 func TestScenarios(t *testing.T) {
@@ -71,7 +72,7 @@ func TestScenarios(t *testing.T) {
 			}
 			s := scenario{
 				clients, map[string]object{}, map[string]*fulcrum.Lock{}, map[string]*fulcrum.Watch[string]{},
-				map[string]*fulcrum.Snapshot{},
+				map[string]*fulcrum.Snapshot{}, map[string]func() (fulcrum.Entry[string], error, bool){},
 			}
 			if err := s.run(within(t, 2*patience), steps, nil); err != nil {
 				t.Fatal(err)
@@ -143,7 +144,7 @@ func (s scenario) step(ctx context.Context, current step, tx *fulcrum.Tx) error 
 	case errors.Is(err, fulcrum.ErrLeaseLost):
 		result = object{"applied": !failure.NothingApplied(), "lock_lost": true}
 	case errors.Is(err, fulcrum.ErrConditionFailed):
-		result = object{"applied": false, "lock_lost": false}
+		result = withExpiry(object{"applied": false, "lock_lost": false}, failure.ExpiresAt)
 		if failure.CurrentVersion != 0 {
 			result["version"] = failure.CurrentVersion
 		}
@@ -211,6 +212,9 @@ func (s step) writeOptions() (options []fulcrum.WriteOption) {
 	if s.AtLeast != nil {
 		options = append(options, fulcrum.AtLeast(*s.AtLeast))
 	}
+	if s.AtMost != nil {
+		options = append(options, fulcrum.AtMost(*s.AtMost))
+	}
 	if s.Blind {
 		options = append(options, fulcrum.Blind())
 	}
@@ -241,6 +245,11 @@ func enumName(value fmt.Stringer) any {
 	return name
 }
 
+func withExpiry(result object, expiresAt time.Time) object {
+	result["expires"], result["expires_at_ms"] = !expiresAt.IsZero(), expiresAt.UnixMilli()
+	return result
+}
+
 func entryResult(entry fulcrum.Entry[string], err error) (object, error) {
 	if errors.Is(err, fulcrum.ErrNotFound) {
 		return nil, nil
@@ -250,18 +259,17 @@ func entryResult(entry fulcrum.Entry[string], err error) (object, error) {
 		message := level.ProtoReflect()
 		asked = message.WhichOneof(message.Descriptor().Oneofs().Get(0)).Name()
 	}
-	return object{
-		"value": entry.Value, "version": entry.Version, "expires": !entry.ExpiresAt.IsZero(), "asked": asked,
-		"expires_at_ms": entry.ExpiresAt.UnixMilli(),
-		"mode":          enumName(entry.Receipt.GetMode()), "lowered": enumName(entry.Receipt.GetLowered()),
-	}, err
+	return withExpiry(object{
+		"value": entry.Value, "version": entry.Version, "asked": asked,
+		"mode": enumName(entry.Receipt.GetMode()), "lowered": enumName(entry.Receipt.GetLowered()),
+	}, entry.ExpiresAt), err
 }
 
 func writeResult(written fulcrum.Written, err error) (object, error) {
 	mode, copies := enumName(written.Receipt.GetMode()), len(written.Receipt.GetAcknowledgedBy())
 	return object{
 		"applied": true, "version": written.Version, "existed": written.Existed, "siblings": written.Siblings,
-		"mode": mode, "copies": copies,
+		"mode": mode, "copies": copies, "key": written.Key,
 	}, err
 }
 
@@ -344,6 +352,8 @@ func (s scenario) callInTransaction(
 		return object{"deleted": deleted}, err
 	case "increment":
 		return nil, keyspace.Increment(current.Key, current.By, current.writeOptions()...)
+	case "append":
+		return nil, keyspace.Append(current.Prefix, current.Value, current.writeOptions()...)
 	case "fence":
 		return nil, tx.Fence(s.locks[current.Name])
 	}
@@ -369,8 +379,13 @@ func (s scenario) call(
 	case "delete":
 		return writeResult(keyspace.Delete(ctx, key, current.writeOptions()...))
 	case "increment":
-		counter, err := keyspace.Increment(ctx, key, current.By, current.writeOptions()...)
-		return object{"applied": true, "counter": counter}, err
+		counter, expiresAt, err := keyspace.IncrementWithExpiry(ctx, key, current.By, current.writeOptions()...)
+		return withExpiry(object{"applied": true, "counter": counter}, expiresAt), err
+	case "append":
+		return writeResult(keyspace.Append(ctx, current.Prefix, current.Value, current.writeOptions()...))
+	case "append_many":
+		keys, err := keyspace.AppendMany(ctx, current.Prefix, convert[[]string](current.Values), current.writeOptions()...)
+		return object{"keys": keys}, err
 	case "touch":
 		exists, err := keyspace.Touch(ctx, key, current.ttl())
 		return object{"exists": exists}, err
@@ -380,10 +395,11 @@ func (s scenario) call(
 	case "ensure_keyspace":
 		return nil, errOf(client.EnsureKeyspace(ctx, current.In, current.Options))
 	case "put_many":
-		for key, value := range current.Values {
-			current.Values[key] += strings.Repeat(".", max(current.Size-len(value), 0))
+		values := convert[map[string]string](current.Values)
+		for key, value := range values {
+			values[key] += strings.Repeat(".", max(current.Size-len(value), 0))
 		}
-		return nil, keyspace.PutMany(ctx, current.Values, current.writeOptions()...)
+		return nil, keyspace.PutMany(ctx, values, current.writeOptions()...)
 	case "delete_many":
 		return nil, keyspace.DeleteMany(ctx, current.Keys)
 	case "scan":
@@ -420,7 +436,9 @@ func (s scenario) call(
 
 func (s scenario) transact(ctx context.Context, current step, client *fulcrum.Client) (object, error) {
 	attempts := 0
+	last := &fulcrum.Tx{}
 	err := client.Transact(ctx, func(ctx context.Context, tx *fulcrum.Tx) error {
+		last = tx
 		if err := s.run(ctx, current.Steps, tx); err != nil {
 			return err
 		}
@@ -429,10 +447,10 @@ func (s scenario) transact(ctx context.Context, current step, client *fulcrum.Cl
 		}
 		return s.run(fulcrum.OutsideTransaction(ctx), current.Meanwhile, nil)
 	})
-	return object{"applied": true, "attempts": attempts}, err
+	return object{"applied": true, "attempts": attempts, "appended_keys": last.AppendedKeys()}, err
 }
 
-// callByName runs the calls of locks and watches.
+// callByName runs the calls of locks, watches and followers.
 func (s scenario) callByName(ctx context.Context, current step, keyspace *fulcrum.Keyspace[string]) (_ object, err error) {
 	switch name := current.Name; current.Do {
 	case "lock", "try_lock":
@@ -475,6 +493,16 @@ func (s scenario) callByName(ctx context.Context, current step, keyspace *fulcru
 	case "watch":
 		s.watches[name], err = keyspace.Watch(ctx, fulcrum.WatchOptions{Prefix: current.Prefix, All: current.Prefix == "", IncludeCurrent: true})
 		return nil, err
+	case "follow":
+		// The end of the scenario's context closes the watch.
+		s.followers[name], _ = iter.Pull2(keyspace.Follow(ctx, current.Prefix, current.After))
+		return nil, nil
+	case "rows":
+		entries := make([]fulcrum.Entry[string], current.Count)
+		for index := 0; err == nil && index < len(entries); index++ {
+			entries[index], err, _ = s.followers[name]()
+		}
+		return rowsResult(entries, err)
 	case "events":
 		var events []string
 		for range current.Count {

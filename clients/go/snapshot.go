@@ -75,11 +75,8 @@ func (s *Snapshot) readOptions() (*pb.ReadOptions, error) {
 
 // renew ignores errors, because the next read reports a loss.
 func (l *snapshotLease) renew(period time.Duration) {
-	request := &pb.KeepSnapshotRequest{Snapshot: l.token}
 	for sleep(l.lifetime, period) {
-		ctx, cancel := context.WithTimeout(l.lifetime, period)
-		_ = l.client.unary(ctx, &retries{}, "Kv/KeepSnapshot", request, &pb.KeepSnapshotResponse{})
-		cancel()
+		l.client.keepSnapshot(l.lifetime, l.token, period)
 	}
 }
 
@@ -88,11 +85,7 @@ func (l *snapshotLease) release(ctx context.Context) error {
 	if _, isHeld := l.client.leases.LoadAndDelete(l); !isHeld {
 		return nil
 	}
-
-	ctx, cancel := context.WithTimeout(ctx, snapshotReleaseTimeout)
-	defer cancel()
-	request := &pb.EndSnapshotRequest{Snapshot: l.token}
-	return l.client.unary(ctx, &retries{}, "Kv/EndSnapshot", request, &pb.EndSnapshotResponse{})
+	return l.client.endSnapshot(ctx, l.token)
 }
 
 // SnapshotKeyspace is a keyspace within a snapshot. If the snapshot is closed or lost, its reads fail with [ErrInvalid]

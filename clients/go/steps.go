@@ -28,8 +28,9 @@ func (s *keyState) isDeleted() bool {
 func (s *keyState) dependsOnStored() bool { return len(s.steps) == 0 || isIncrement(s.steps[0]) }
 
 func (s *keyState) hasBound() bool {
-	isBounded := func(step *pb.Write) bool { return isIncrement(step) && step.GetIncrement().AtLeast != nil }
-	return slices.ContainsFunc(s.steps, isBounded)
+	return slices.ContainsFunc(s.steps, func(step *pb.Write) bool {
+		return isIncrement(step) && (step.GetIncrement().AtLeast != nil || step.GetIncrement().AtMost != nil)
+	})
 }
 
 func (s *keyState) onlyIncrements() bool {
@@ -73,7 +74,7 @@ func (s *keyState) applySteps(stored *pb.Value) (current *pb.Write_Put, _ error)
 		if err != nil || !fits || strings.HasPrefix(string(current.Value), "+") {
 			return nil, s.notIncremented()
 		}
-		if increment.AtLeast != nil && sum < *increment.AtLeast {
+		if (increment.AtLeast != nil && sum < *increment.AtLeast) || (increment.AtMost != nil && sum > *increment.AtMost) {
 			return nil, conditionFailed(s.keyspace, s.key, stored.GetVersion())
 		}
 		current = withValue(current, strconv.AppendInt(nil, sum, 10))
@@ -96,21 +97,25 @@ func (s *keyState) combineSteps() (*pb.Write, error) {
 		return writeOptions{ttlMs: put.TtlMs, keepExpiry: put.KeepExpiry}.put(s.key, put.Value), nil
 	}
 
-	// Later increments shift each bound. The highest one then implies all others.
+	// Later increments shift each bound. The tightest one of each side then implies the others.
 	var sum int64
 	options := writeOptions{ttlMs: s.steps[0].GetIncrement().TtlMs}
 	for _, step := range s.steps {
 		increment := step.GetIncrement()
-		sumFits, boundFits := true, true
-		sum, sumFits = add(sum, increment.By)
-		if options.atLeast != nil {
-			*options.atLeast, boundFits = add(*options.atLeast, increment.By)
-		}
-		if !sumFits || !boundFits {
-			return nil, s.notIncremented()
+		for _, shifted := range []*int64{&sum, options.atLeast, options.atMost} {
+			if shifted == nil {
+				continue
+			}
+			var fits bool
+			if *shifted, fits = add(*shifted, increment.By); !fits {
+				return nil, s.notIncremented()
+			}
 		}
 		if increment.AtLeast != nil && (options.atLeast == nil || *increment.AtLeast > *options.atLeast) {
 			options.atLeast = new(*increment.AtLeast)
+		}
+		if increment.AtMost != nil && (options.atMost == nil || *increment.AtMost < *options.atMost) {
+			options.atMost = new(*increment.AtMost)
 		}
 	}
 	return options.increment(s.key, sum), nil

@@ -28,6 +28,7 @@ type Tx struct {
 	keys     map[keyName]*keyState
 	// written has the written keys, in the order of their first writes.
 	written    []*keyState
+	appends    []*pb.CommitRequest_KeyWrite
 	writeCount int
 	ranges     []*pb.CommitRequest_CheckedRange
 	scanned    map[string]*scannedRows
@@ -47,6 +48,8 @@ type Tx struct {
 	// version and receipt are the result of a commit on one group.
 	version uint64
 	receipt *Receipt
+	// appendedKeys is set once the commit is known.
+	appendedKeys []string
 }
 
 // TxKeyspace is a keyspace within a transaction. Reads see the transaction's own writes. The commit checks that no read
@@ -133,8 +136,27 @@ func (k TxKeyspace[V]) Delete(key string) error {
 // Increment adds to a counter at the commit. It needs no read, so concurrent increments do not invalidate each other.
 // Its options are those of [Keyspace.Increment].
 func (k TxKeyspace[V]) Increment(key string, by int64, options ...WriteOption) error {
-	parsed, err := parseOptions("Increment", options, ttlOption, boundOption)
+	parsed, err := parseOptions("Increment", options, ttlOption, atLeastOption, atMostOption)
 	return k.tx.write(k.keyspace.requests, parsed.increment(key, by), err)
+}
+
+// Append appends a value at the commit, like [Keyspace.Append]. The transaction's own reads do not see it. All appends
+// of a transaction need the same keyspace and partition key. [Tx.AppendedKeys] has their keys.
+func (k TxKeyspace[V]) Append(prefix string, value V, options ...WriteOption) error {
+	write, err := k.keyspace.appendOf(prefix, value, options)
+	return k.tx.use(k.keyspace.requests, func() error {
+		k.tx.appends = append(k.tx.appends, &pb.CommitRequest_KeyWrite{Keyspace: k.keyspace.name, Write: write})
+		k.tx.writeCount++
+		return err
+	})
+}
+
+// AppendedKeys returns the keys of the appends, in order. It is nil until the transaction is known to have committed.
+// With [Client.Transact], keep the Tx of the function's last run, and call this after Transact has returned.
+func (tx *Tx) AppendedKeys() []string {
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	return tx.appendedKeys
 }
 
 // Require makes the transaction commit only if the condition holds before its writes.

@@ -34,6 +34,9 @@ type WatchOptions struct {
 	// Progress adds an [EventProgress] after each batch of changes, and at least every 10 s. Store the token then, or
 	// that of quiet keys becomes older than the history.
 	Progress bool
+
+	// currentAfter omits the current values up to and including this key.
+	currentAfter string
 }
 
 // EventKind says what an event reports.
@@ -109,6 +112,7 @@ func (k *Keyspace[V]) Watch(ctx context.Context, options WatchOptions) (*Watch[V
 	} else if options.After != nil {
 		request.AfterSnapshot = options.After.token
 	}
+	request.CurrentAfter = []byte(options.currentAfter)
 	if options.Until != nil {
 		request.UntilSnapshot = options.Until.token
 	}
@@ -196,6 +200,7 @@ func (w *Watch[V]) receive(ctx context.Context, r *retries) error {
 	}
 	if message.Start != nil {
 		w.request.From, w.request.IncludeCurrent, w.request.AfterSnapshot = message.Start, false, nil
+		w.request.CurrentAfter = nil
 	}
 	if w.request.From == nil {
 		return malformedResponse()

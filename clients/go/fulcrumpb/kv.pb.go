@@ -73,7 +73,7 @@ func (x GetOutcomeResponse_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use GetOutcomeResponse_State.Descriptor instead.
 func (GetOutcomeResponse_State) EnumDescriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{38, 0}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{41, 0}
 }
 
 type BeginSnapshotRequest struct {
@@ -475,7 +475,9 @@ type ReadOptions struct {
 	// At `linearizable`, a batch of gets or a scan is whole: it has exactly the transactions of one moment during the call.
 	// With this option, it reads each group on its own, and can show a part of a transaction. It then never needs a
 	// snapshot, and never fails with `NOT_WHOLE`.
-	AllowTorn     bool `protobuf:"varint,7,opt,name=allow_torn,json=allowTorn,proto3" json:"allow_torn,omitempty"`
+	AllowTorn bool `protobuf:"varint,7,opt,name=allow_torn,json=allowTorn,proto3" json:"allow_torn,omitempty"`
+	// A read that needs one of these groups fails at once with `GROUP_SILENT`. See `MirrorResponse.silent_groups`.
+	SilentGroups  []uint64 `protobuf:"varint,8,rep,packed,name=silent_groups,json=silentGroups,proto3" json:"silent_groups,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -557,6 +559,13 @@ func (x *ReadOptions) GetAllowTorn() bool {
 		return x.AllowTorn
 	}
 	return false
+}
+
+func (x *ReadOptions) GetSilentGroups() []uint64 {
+	if x != nil {
+		return x.SilentGroups
+	}
+	return nil
 }
 
 type GetRequest struct {
@@ -931,6 +940,7 @@ type IncrementRequest struct {
 	// See Write.Increment for these fields.
 	TtlMs         uint64 `protobuf:"varint,7,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
 	AtLeast       *int64 `protobuf:"zigzag64,8,opt,name=at_least,json=atLeast,proto3,oneof" json:"at_least,omitempty"`
+	AtMost        *int64 `protobuf:"zigzag64,9,opt,name=at_most,json=atMost,proto3,oneof" json:"at_most,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1021,6 +1031,99 @@ func (x *IncrementRequest) GetAtLeast() int64 {
 	return 0
 }
 
+func (x *IncrementRequest) GetAtMost() int64 {
+	if x != nil && x.AtMost != nil {
+		return *x.AtMost
+	}
+	return 0
+}
+
+type AppendRequest struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Keyspace string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// It must contain a whole partition key.
+	Prefix []byte `protobuf:"bytes,2,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	Value  []byte `protobuf:"bytes,3,opt,name=value,proto3" json:"value,omitempty"`
+	// Time to live in milliseconds. 0 means that the value never expires.
+	TtlMs         uint64          `protobuf:"varint,4,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
+	Idempotency   *IdempotencyKey `protobuf:"bytes,5,opt,name=idempotency,proto3" json:"idempotency,omitempty"`
+	Session       *SessionToken   `protobuf:"bytes,6,opt,name=session,proto3" json:"session,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AppendRequest) Reset() {
+	*x = AppendRequest{}
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AppendRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AppendRequest) ProtoMessage() {}
+
+func (x *AppendRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AppendRequest.ProtoReflect.Descriptor instead.
+func (*AppendRequest) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *AppendRequest) GetKeyspace() string {
+	if x != nil {
+		return x.Keyspace
+	}
+	return ""
+}
+
+func (x *AppendRequest) GetPrefix() []byte {
+	if x != nil {
+		return x.Prefix
+	}
+	return nil
+}
+
+func (x *AppendRequest) GetValue() []byte {
+	if x != nil {
+		return x.Value
+	}
+	return nil
+}
+
+func (x *AppendRequest) GetTtlMs() uint64 {
+	if x != nil {
+		return x.TtlMs
+	}
+	return 0
+}
+
+func (x *AppendRequest) GetIdempotency() *IdempotencyKey {
+	if x != nil {
+		return x.Idempotency
+	}
+	return nil
+}
+
+func (x *AppendRequest) GetSession() *SessionToken {
+	if x != nil {
+		return x.Session
+	}
+	return nil
+}
+
 type WriteResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Outcome       *WriteOutcome          `protobuf:"bytes,1,opt,name=outcome,proto3" json:"outcome,omitempty"`
@@ -1031,7 +1134,7 @@ type WriteResponse struct {
 
 func (x *WriteResponse) Reset() {
 	*x = WriteResponse{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[14]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1043,7 +1146,7 @@ func (x *WriteResponse) String() string {
 func (*WriteResponse) ProtoMessage() {}
 
 func (x *WriteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[14]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1056,7 +1159,7 @@ func (x *WriteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteResponse.ProtoReflect.Descriptor instead.
 func (*WriteResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{14}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *WriteResponse) GetOutcome() *WriteOutcome {
@@ -1088,7 +1191,7 @@ type BatchGetRequest struct {
 
 func (x *BatchGetRequest) Reset() {
 	*x = BatchGetRequest{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[15]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1100,7 +1203,7 @@ func (x *BatchGetRequest) String() string {
 func (*BatchGetRequest) ProtoMessage() {}
 
 func (x *BatchGetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[15]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1113,7 +1216,7 @@ func (x *BatchGetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchGetRequest.ProtoReflect.Descriptor instead.
 func (*BatchGetRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{15}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *BatchGetRequest) GetKeyspace() string {
@@ -1158,14 +1261,18 @@ type BatchGetResponse struct {
 	// One receipt per group. A split during the batch can add further ones.
 	Receipts []*Receipt `protobuf:"bytes,2,rep,name=receipts,proto3" json:"receipts,omitempty"`
 	// For the calls that continue a whole batch: after `has_more`, or with the keys whose values did not fit.
-	Moment        []byte `protobuf:"bytes,3,opt,name=moment,proto3" json:"moment,omitempty"`
+	Moment []byte `protobuf:"bytes,3,opt,name=moment,proto3" json:"moment,omitempty"`
+	// Set in the response that has a `moment`, if the read has a snapshot of its own. It cannot be read.
+	// Pass it to KeepSnapshot every 60 s while the application consumes rows, and to EndSnapshot when it has all rows or
+	// stops. Without that, it ends after 10 idle minutes.
+	Snapshot      []byte `protobuf:"bytes,4,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *BatchGetResponse) Reset() {
 	*x = BatchGetResponse{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[16]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1177,7 +1284,7 @@ func (x *BatchGetResponse) String() string {
 func (*BatchGetResponse) ProtoMessage() {}
 
 func (x *BatchGetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[16]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1190,7 +1297,7 @@ func (x *BatchGetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchGetResponse.ProtoReflect.Descriptor instead.
 func (*BatchGetResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{16}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *BatchGetResponse) GetItems() []*BatchGetResponse_Item {
@@ -1214,6 +1321,13 @@ func (x *BatchGetResponse) GetMoment() []byte {
 	return nil
 }
 
+func (x *BatchGetResponse) GetSnapshot() []byte {
+	if x != nil {
+		return x.Snapshot
+	}
+	return nil
+}
+
 type BatchWriteRequest struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	Keyspace    string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
@@ -1228,7 +1342,7 @@ type BatchWriteRequest struct {
 
 func (x *BatchWriteRequest) Reset() {
 	*x = BatchWriteRequest{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[17]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1240,7 +1354,7 @@ func (x *BatchWriteRequest) String() string {
 func (*BatchWriteRequest) ProtoMessage() {}
 
 func (x *BatchWriteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[17]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1253,7 +1367,7 @@ func (x *BatchWriteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchWriteRequest.ProtoReflect.Descriptor instead.
 func (*BatchWriteRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{17}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *BatchWriteRequest) GetKeyspace() string {
@@ -1303,7 +1417,7 @@ type BatchWriteResponse struct {
 
 func (x *BatchWriteResponse) Reset() {
 	*x = BatchWriteResponse{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[18]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1315,7 +1429,7 @@ func (x *BatchWriteResponse) String() string {
 func (*BatchWriteResponse) ProtoMessage() {}
 
 func (x *BatchWriteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[18]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1328,7 +1442,7 @@ func (x *BatchWriteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchWriteResponse.ProtoReflect.Descriptor instead.
 func (*BatchWriteResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{18}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *BatchWriteResponse) GetItems() []*BatchWriteResponse_Item {
@@ -1371,7 +1485,7 @@ type ScanRequest struct {
 
 func (x *ScanRequest) Reset() {
 	*x = ScanRequest{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[19]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1383,7 +1497,7 @@ func (x *ScanRequest) String() string {
 func (*ScanRequest) ProtoMessage() {}
 
 func (x *ScanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[19]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1396,7 +1510,7 @@ func (x *ScanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScanRequest.ProtoReflect.Descriptor instead.
 func (*ScanRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{19}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ScanRequest) GetKeyspace() string {
@@ -1477,14 +1591,18 @@ type ScanPage struct {
 	// The receipt of each group's latest read.
 	Receipts []*Receipt `protobuf:"bytes,3,rep,name=receipts,proto3" json:"receipts,omitempty"`
 	// Number of keys in this page, also with `count_only`.
-	Count         uint64 `protobuf:"varint,4,opt,name=count,proto3" json:"count,omitempty"`
+	Count uint64 `protobuf:"varint,4,opt,name=count,proto3" json:"count,omitempty"`
+	// Set on the first page of a call, if the read has a snapshot of its own. It cannot be read.
+	// Pass it to KeepSnapshot every 60 s while the application consumes rows, and to EndSnapshot when it has all rows or
+	// stops. Without that, it ends after 10 idle minutes.
+	Snapshot      []byte `protobuf:"bytes,5,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ScanPage) Reset() {
 	*x = ScanPage{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[20]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1496,7 +1614,7 @@ func (x *ScanPage) String() string {
 func (*ScanPage) ProtoMessage() {}
 
 func (x *ScanPage) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[20]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1509,7 +1627,7 @@ func (x *ScanPage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScanPage.ProtoReflect.Descriptor instead.
 func (*ScanPage) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{20}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ScanPage) GetRows() []*ScanPage_Row {
@@ -1540,6 +1658,13 @@ func (x *ScanPage) GetCount() uint64 {
 	return 0
 }
 
+func (x *ScanPage) GetSnapshot() []byte {
+	if x != nil {
+		return x.Snapshot
+	}
+	return nil
+}
+
 type DeleteRangeRequest struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Keyspace string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
@@ -1559,7 +1684,7 @@ type DeleteRangeRequest struct {
 
 func (x *DeleteRangeRequest) Reset() {
 	*x = DeleteRangeRequest{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[21]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1571,7 +1696,7 @@ func (x *DeleteRangeRequest) String() string {
 func (*DeleteRangeRequest) ProtoMessage() {}
 
 func (x *DeleteRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[21]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1584,7 +1709,7 @@ func (x *DeleteRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRangeRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRangeRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{21}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *DeleteRangeRequest) GetKeyspace() string {
@@ -1640,7 +1765,7 @@ type DeleteRangeProgress struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Number of keys that were deleted since the previous message.
 	Deleted uint64 `protobuf:"varint,1,opt,name=deleted,proto3" json:"deleted,omitempty"`
-	// Number of keys that were left since the previous message, because they changed between the scan and the delete.
+	// Number of keys that were left since the previous message, because they were written after the start.
 	Skipped uint64 `protobuf:"varint,2,opt,name=skipped,proto3" json:"skipped,omitempty"`
 	// Token to continue after this page. Empty at the end of the range.
 	ResumeToken []byte `protobuf:"bytes,3,opt,name=resume_token,json=resumeToken,proto3" json:"resume_token,omitempty"`
@@ -1652,7 +1777,7 @@ type DeleteRangeProgress struct {
 
 func (x *DeleteRangeProgress) Reset() {
 	*x = DeleteRangeProgress{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[22]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1664,7 +1789,7 @@ func (x *DeleteRangeProgress) String() string {
 func (*DeleteRangeProgress) ProtoMessage() {}
 
 func (x *DeleteRangeProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[22]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1677,7 +1802,7 @@ func (x *DeleteRangeProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRangeProgress.ProtoReflect.Descriptor instead.
 func (*DeleteRangeProgress) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{22}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *DeleteRangeProgress) GetDeleted() uint64 {
@@ -1719,7 +1844,7 @@ type AwaitLockRequest struct {
 
 func (x *AwaitLockRequest) Reset() {
 	*x = AwaitLockRequest{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[23]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1731,7 +1856,7 @@ func (x *AwaitLockRequest) String() string {
 func (*AwaitLockRequest) ProtoMessage() {}
 
 func (x *AwaitLockRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[23]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1744,7 +1869,7 @@ func (x *AwaitLockRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitLockRequest.ProtoReflect.Descriptor instead.
 func (*AwaitLockRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{23}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *AwaitLockRequest) GetKeyspace() string {
@@ -1771,7 +1896,7 @@ type AwaitLockResponse struct {
 
 func (x *AwaitLockResponse) Reset() {
 	*x = AwaitLockResponse{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[24]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1783,7 +1908,7 @@ func (x *AwaitLockResponse) String() string {
 func (*AwaitLockResponse) ProtoMessage() {}
 
 func (x *AwaitLockResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[24]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1796,7 +1921,7 @@ func (x *AwaitLockResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitLockResponse.ProtoReflect.Descriptor instead.
 func (*AwaitLockResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{24}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *AwaitLockResponse) GetReceipt() *Receipt {
@@ -1825,7 +1950,7 @@ type WriteLockRequest struct {
 
 func (x *WriteLockRequest) Reset() {
 	*x = WriteLockRequest{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[25]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1837,7 +1962,7 @@ func (x *WriteLockRequest) String() string {
 func (*WriteLockRequest) ProtoMessage() {}
 
 func (x *WriteLockRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[25]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1850,7 +1975,7 @@ func (x *WriteLockRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteLockRequest.ProtoReflect.Descriptor instead.
 func (*WriteLockRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{25}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *WriteLockRequest) GetKeyspace() string {
@@ -1953,7 +2078,7 @@ type HeldLock struct {
 
 func (x *HeldLock) Reset() {
 	*x = HeldLock{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[26]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1965,7 +2090,7 @@ func (x *HeldLock) String() string {
 func (*HeldLock) ProtoMessage() {}
 
 func (x *HeldLock) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[26]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1978,7 +2103,7 @@ func (x *HeldLock) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeldLock.ProtoReflect.Descriptor instead.
 func (*HeldLock) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{26}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *HeldLock) GetName() []byte {
@@ -2029,7 +2154,7 @@ type GetLockRequest struct {
 
 func (x *GetLockRequest) Reset() {
 	*x = GetLockRequest{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[27]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2041,7 +2166,7 @@ func (x *GetLockRequest) String() string {
 func (*GetLockRequest) ProtoMessage() {}
 
 func (x *GetLockRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[27]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2054,7 +2179,7 @@ func (x *GetLockRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetLockRequest.ProtoReflect.Descriptor instead.
 func (*GetLockRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{27}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *GetLockRequest) GetKeyspace() string {
@@ -2088,7 +2213,7 @@ type GetLockResponse struct {
 
 func (x *GetLockResponse) Reset() {
 	*x = GetLockResponse{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[28]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2100,7 +2225,7 @@ func (x *GetLockResponse) String() string {
 func (*GetLockResponse) ProtoMessage() {}
 
 func (x *GetLockResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[28]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2113,7 +2238,7 @@ func (x *GetLockResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetLockResponse.ProtoReflect.Descriptor instead.
 func (*GetLockResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{28}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *GetLockResponse) GetLock() *HeldLock {
@@ -2134,7 +2259,7 @@ type ListLocksRequest struct {
 
 func (x *ListLocksRequest) Reset() {
 	*x = ListLocksRequest{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[29]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2146,7 +2271,7 @@ func (x *ListLocksRequest) String() string {
 func (*ListLocksRequest) ProtoMessage() {}
 
 func (x *ListLocksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[29]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2159,7 +2284,7 @@ func (x *ListLocksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLocksRequest.ProtoReflect.Descriptor instead.
 func (*ListLocksRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{29}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ListLocksRequest) GetKeyspace() string {
@@ -2188,7 +2313,7 @@ type ListLocksResponse struct {
 
 func (x *ListLocksResponse) Reset() {
 	*x = ListLocksResponse{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[30]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2200,7 +2325,7 @@ func (x *ListLocksResponse) String() string {
 func (*ListLocksResponse) ProtoMessage() {}
 
 func (x *ListLocksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[30]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2213,7 +2338,7 @@ func (x *ListLocksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLocksResponse.ProtoReflect.Descriptor instead.
 func (*ListLocksResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{30}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ListLocksResponse) GetLocks() []*HeldLock {
@@ -2253,13 +2378,16 @@ type WatchRequest struct {
 	UntilSnapshot []byte `protobuf:"bytes,7,opt,name=until_snapshot,json=untilSnapshot,proto3" json:"until_snapshot,omitempty"`
 	// Also reports the renewals of values. Only allowed together with `until_snapshot`.
 	IncludeRenewals bool `protobuf:"varint,8,opt,name=include_renewals,json=includeRenewals,proto3" json:"include_renewals,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// Omits the current values up to and including this key. Only allowed together with `include_current`. In a feed,
+	// the values and puts then arrive in the order of their keys, without a gap.
+	CurrentAfter  []byte `protobuf:"bytes,9,opt,name=current_after,json=currentAfter,proto3" json:"current_after,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[31]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2271,7 +2399,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[31]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2284,7 +2412,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{31}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *WatchRequest) GetKeyspace() string {
@@ -2354,6 +2482,13 @@ func (x *WatchRequest) GetIncludeRenewals() bool {
 	return false
 }
 
+func (x *WatchRequest) GetCurrentAfter() []byte {
+	if x != nil {
+		return x.CurrentAfter
+	}
+	return nil
+}
+
 type isWatchRequest_Keys interface {
 	isWatchRequest_Keys()
 }
@@ -2385,7 +2520,8 @@ type WatchResponse struct {
 	Position *WatchPosition `protobuf:"bytes,5,opt,name=position,proto3" json:"position,omitempty"`
 	// Replicated time of the last log entry that was examined, in milliseconds since the Unix epoch. 0 if unknown.
 	TimeMs uint64 `protobuf:"varint,6,opt,name=time_ms,json=timeMs,proto3" json:"time_ms,omitempty"`
-	// Upper bound of how stale this progress is, in microseconds. Absent if it cannot be proved.
+	// The messages so far have every write that was acknowledged this many microseconds before the router queued this
+	// one. The bound covers `group`, or all groups in a message with `start`. Absent if it cannot be proved.
 	StalenessUs *uint64 `protobuf:"varint,7,opt,name=staleness_us,json=stalenessUs,proto3,oneof" json:"staleness_us,omitempty"`
 	// The shard-node that answered.
 	Replica    uint64 `protobuf:"varint,8,opt,name=replica,proto3" json:"replica,omitempty"`
@@ -2401,7 +2537,7 @@ type WatchResponse struct {
 
 func (x *WatchResponse) Reset() {
 	*x = WatchResponse{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[32]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2413,7 +2549,7 @@ func (x *WatchResponse) String() string {
 func (*WatchResponse) ProtoMessage() {}
 
 func (x *WatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[32]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2426,7 +2562,7 @@ func (x *WatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchResponse.ProtoReflect.Descriptor instead.
 func (*WatchResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{32}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *WatchResponse) GetStart() *WatchToken {
@@ -2506,6 +2642,196 @@ func (x *WatchResponse) GetEnded() bool {
 	return false
 }
 
+type MirrorRequest struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Keyspace string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// Empty means all keys of the keyspace.
+	Prefix []byte `protobuf:"bytes,2,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	// The age that the copy should not exceed, in milliseconds. At least 1,000.
+	MaxStaleMs uint64 `protobuf:"varint,3,opt,name=max_stale_ms,json=maxStaleMs,proto3" json:"max_stale_ms,omitempty"`
+	// The token of the last response that the client has applied. Without it, the router loads the prefix. That load has
+	// every write that was acknowledged before this call.
+	Token []byte `protobuf:"bytes,4,opt,name=token,proto3" json:"token,omitempty"`
+	// For the metrics: the reads since the last response that memory has served within `max_stale_ms`.
+	Hits uint64 `protobuf:"varint,5,opt,name=hits,proto3" json:"hits,omitempty"`
+	// The same for the reads that memory has served beyond that age.
+	Lowered uint64 `protobuf:"varint,6,opt,name=lowered,proto3" json:"lowered,omitempty"`
+	// The same for the other reads.
+	Misses        uint64 `protobuf:"varint,7,opt,name=misses,proto3" json:"misses,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MirrorRequest) Reset() {
+	*x = MirrorRequest{}
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MirrorRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MirrorRequest) ProtoMessage() {}
+
+func (x *MirrorRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MirrorRequest.ProtoReflect.Descriptor instead.
+func (*MirrorRequest) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *MirrorRequest) GetKeyspace() string {
+	if x != nil {
+		return x.Keyspace
+	}
+	return ""
+}
+
+func (x *MirrorRequest) GetPrefix() []byte {
+	if x != nil {
+		return x.Prefix
+	}
+	return nil
+}
+
+func (x *MirrorRequest) GetMaxStaleMs() uint64 {
+	if x != nil {
+		return x.MaxStaleMs
+	}
+	return 0
+}
+
+func (x *MirrorRequest) GetToken() []byte {
+	if x != nil {
+		return x.Token
+	}
+	return nil
+}
+
+func (x *MirrorRequest) GetHits() uint64 {
+	if x != nil {
+		return x.Hits
+	}
+	return 0
+}
+
+func (x *MirrorRequest) GetLowered() uint64 {
+	if x != nil {
+		return x.Lowered
+	}
+	return 0
+}
+
+func (x *MirrorRequest) GetMisses() uint64 {
+	if x != nil {
+		return x.Misses
+	}
+	return 0
+}
+
+type MirrorResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Apply them in order. A row without `value` removes its key, which the copy may not have.
+	Rows []*ScanPage_Row `protobuf:"bytes,1,rep,name=rows,proto3" json:"rows,omitempty"`
+	// Opaque. Every router accepts it, also more than once.
+	Token []byte `protobuf:"bytes,2,opt,name=token,proto3" json:"token,omitempty"`
+	// With `rows`, the copy has every write that was acknowledged until this many microseconds after the client sent the
+	// request. It is often negative. If it is absent, the previous proof still holds. Do not read a copy without a proof.
+	ProvenUs *int64 `protobuf:"zigzag64,3,opt,name=proven_us,json=provenUs,proto3,oneof" json:"proven_us,omitempty"`
+	// The receipt of a read from the copy. The client adds `staleness_us`.
+	Receipt *Receipt `protobuf:"bytes,4,opt,name=receipt,proto3" json:"receipt,omitempty"`
+	// The options of a read that the copy cannot serve. Add no session token. The result is never older than the copy.
+	Fallback *ReadOptions `protobuf:"bytes,5,opt,name=fallback,proto3" json:"fallback,omitempty"`
+	// The groups that have not responded for 1 s. A client that may answer from an older copy passes them to its reads.
+	SilentGroups  []uint64 `protobuf:"varint,6,rep,packed,name=silent_groups,json=silentGroups,proto3" json:"silent_groups,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MirrorResponse) Reset() {
+	*x = MirrorResponse{}
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[35]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MirrorResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MirrorResponse) ProtoMessage() {}
+
+func (x *MirrorResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[35]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MirrorResponse.ProtoReflect.Descriptor instead.
+func (*MirrorResponse) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{35}
+}
+
+func (x *MirrorResponse) GetRows() []*ScanPage_Row {
+	if x != nil {
+		return x.Rows
+	}
+	return nil
+}
+
+func (x *MirrorResponse) GetToken() []byte {
+	if x != nil {
+		return x.Token
+	}
+	return nil
+}
+
+func (x *MirrorResponse) GetProvenUs() int64 {
+	if x != nil && x.ProvenUs != nil {
+		return *x.ProvenUs
+	}
+	return 0
+}
+
+func (x *MirrorResponse) GetReceipt() *Receipt {
+	if x != nil {
+		return x.Receipt
+	}
+	return nil
+}
+
+func (x *MirrorResponse) GetFallback() *ReadOptions {
+	if x != nil {
+		return x.Fallback
+	}
+	return nil
+}
+
+func (x *MirrorResponse) GetSilentGroups() []uint64 {
+	if x != nil {
+		return x.SilentGroups
+	}
+	return nil
+}
+
 type PipelineRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Ops           []*PipelineOp          `protobuf:"bytes,1,rep,name=ops,proto3" json:"ops,omitempty"`
@@ -2515,7 +2841,7 @@ type PipelineRequest struct {
 
 func (x *PipelineRequest) Reset() {
 	*x = PipelineRequest{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[33]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2527,7 +2853,7 @@ func (x *PipelineRequest) String() string {
 func (*PipelineRequest) ProtoMessage() {}
 
 func (x *PipelineRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[33]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2540,7 +2866,7 @@ func (x *PipelineRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PipelineRequest.ProtoReflect.Descriptor instead.
 func (*PipelineRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{33}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *PipelineRequest) GetOps() []*PipelineOp {
@@ -2564,6 +2890,7 @@ type PipelineOp struct {
 	//	*PipelineOp_BatchWrite
 	//	*PipelineOp_Scan
 	//	*PipelineOp_WriteLock
+	//	*PipelineOp_Append
 	Op isPipelineOp_Op `protobuf_oneof:"op"`
 	// Time limit for this operation in milliseconds. 0 means the server's default.
 	DeadlineMs uint32 `protobuf:"varint,5,opt,name=deadline_ms,json=deadlineMs,proto3" json:"deadline_ms,omitempty"`
@@ -2578,7 +2905,7 @@ type PipelineOp struct {
 
 func (x *PipelineOp) Reset() {
 	*x = PipelineOp{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[34]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2590,7 +2917,7 @@ func (x *PipelineOp) String() string {
 func (*PipelineOp) ProtoMessage() {}
 
 func (x *PipelineOp) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[34]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2603,7 +2930,7 @@ func (x *PipelineOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PipelineOp.ProtoReflect.Descriptor instead.
 func (*PipelineOp) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{34}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *PipelineOp) GetId() uint64 {
@@ -2692,6 +3019,15 @@ func (x *PipelineOp) GetWriteLock() *WriteLockRequest {
 	return nil
 }
 
+func (x *PipelineOp) GetAppend() *AppendRequest {
+	if x != nil {
+		if x, ok := x.Op.(*PipelineOp_Append); ok {
+			return x.Append
+		}
+	}
+	return nil
+}
+
 func (x *PipelineOp) GetDeadlineMs() uint32 {
 	if x != nil {
 		return x.DeadlineMs
@@ -2751,6 +3087,10 @@ type PipelineOp_WriteLock struct {
 	WriteLock *WriteLockRequest `protobuf:"bytes,12,opt,name=write_lock,json=writeLock,proto3,oneof"`
 }
 
+type PipelineOp_Append struct {
+	Append *AppendRequest `protobuf:"bytes,13,opt,name=append,proto3,oneof"`
+}
+
 func (*PipelineOp_Get) isPipelineOp_Op() {}
 
 func (*PipelineOp_Put) isPipelineOp_Op() {}
@@ -2767,6 +3107,8 @@ func (*PipelineOp_Scan) isPipelineOp_Op() {}
 
 func (*PipelineOp_WriteLock) isPipelineOp_Op() {}
 
+func (*PipelineOp_Append) isPipelineOp_Op() {}
+
 type PipelineResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Answers       []*PipelineAnswer      `protobuf:"bytes,1,rep,name=answers,proto3" json:"answers,omitempty"`
@@ -2776,7 +3118,7 @@ type PipelineResponse struct {
 
 func (x *PipelineResponse) Reset() {
 	*x = PipelineResponse{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[35]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2788,7 +3130,7 @@ func (x *PipelineResponse) String() string {
 func (*PipelineResponse) ProtoMessage() {}
 
 func (x *PipelineResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[35]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2801,7 +3143,7 @@ func (x *PipelineResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PipelineResponse.ProtoReflect.Descriptor instead.
 func (*PipelineResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{35}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *PipelineResponse) GetAnswers() []*PipelineAnswer {
@@ -2829,7 +3171,7 @@ type PipelineAnswer struct {
 
 func (x *PipelineAnswer) Reset() {
 	*x = PipelineAnswer{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[36]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2841,7 +3183,7 @@ func (x *PipelineAnswer) String() string {
 func (*PipelineAnswer) ProtoMessage() {}
 
 func (x *PipelineAnswer) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[36]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2854,7 +3196,7 @@ func (x *PipelineAnswer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PipelineAnswer.ProtoReflect.Descriptor instead.
 func (*PipelineAnswer) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{36}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *PipelineAnswer) GetId() uint64 {
@@ -2977,7 +3319,7 @@ type GetOutcomeRequest struct {
 
 func (x *GetOutcomeRequest) Reset() {
 	*x = GetOutcomeRequest{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[37]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2989,7 +3331,7 @@ func (x *GetOutcomeRequest) String() string {
 func (*GetOutcomeRequest) ProtoMessage() {}
 
 func (x *GetOutcomeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[37]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3002,7 +3344,7 @@ func (x *GetOutcomeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOutcomeRequest.ProtoReflect.Descriptor instead.
 func (*GetOutcomeRequest) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{37}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *GetOutcomeRequest) GetKeyspace() string {
@@ -3037,7 +3379,7 @@ type GetOutcomeResponse struct {
 
 func (x *GetOutcomeResponse) Reset() {
 	*x = GetOutcomeResponse{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[38]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3049,7 +3391,7 @@ func (x *GetOutcomeResponse) String() string {
 func (*GetOutcomeResponse) ProtoMessage() {}
 
 func (x *GetOutcomeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[38]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3062,7 +3404,7 @@ func (x *GetOutcomeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOutcomeResponse.ProtoReflect.Descriptor instead.
 func (*GetOutcomeResponse) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{38}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *GetOutcomeResponse) GetState() GetOutcomeResponse_State {
@@ -3103,7 +3445,7 @@ type BatchGetResponse_Item struct {
 
 func (x *BatchGetResponse_Item) Reset() {
 	*x = BatchGetResponse_Item{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[39]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3115,7 +3457,7 @@ func (x *BatchGetResponse_Item) String() string {
 func (*BatchGetResponse_Item) ProtoMessage() {}
 
 func (x *BatchGetResponse_Item) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[39]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3128,7 +3470,7 @@ func (x *BatchGetResponse_Item) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchGetResponse_Item.ProtoReflect.Descriptor instead.
 func (*BatchGetResponse_Item) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{16, 0}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{17, 0}
 }
 
 func (x *BatchGetResponse_Item) GetResult() isBatchGetResponse_Item_Result {
@@ -3218,7 +3560,7 @@ type BatchGetResponse_Missing struct {
 
 func (x *BatchGetResponse_Missing) Reset() {
 	*x = BatchGetResponse_Missing{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[40]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3230,7 +3572,7 @@ func (x *BatchGetResponse_Missing) String() string {
 func (*BatchGetResponse_Missing) ProtoMessage() {}
 
 func (x *BatchGetResponse_Missing) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[40]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3243,7 +3585,7 @@ func (x *BatchGetResponse_Missing) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchGetResponse_Missing.ProtoReflect.Descriptor instead.
 func (*BatchGetResponse_Missing) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{16, 1}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{17, 1}
 }
 
 type BatchGetResponse_Siblings struct {
@@ -3255,7 +3597,7 @@ type BatchGetResponse_Siblings struct {
 
 func (x *BatchGetResponse_Siblings) Reset() {
 	*x = BatchGetResponse_Siblings{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[41]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3267,7 +3609,7 @@ func (x *BatchGetResponse_Siblings) String() string {
 func (*BatchGetResponse_Siblings) ProtoMessage() {}
 
 func (x *BatchGetResponse_Siblings) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[41]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3280,7 +3622,7 @@ func (x *BatchGetResponse_Siblings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchGetResponse_Siblings.ProtoReflect.Descriptor instead.
 func (*BatchGetResponse_Siblings) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{16, 2}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{17, 2}
 }
 
 func (x *BatchGetResponse_Siblings) GetValues() []*Value {
@@ -3303,7 +3645,7 @@ type BatchWriteResponse_Item struct {
 
 func (x *BatchWriteResponse_Item) Reset() {
 	*x = BatchWriteResponse_Item{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[42]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3315,7 +3657,7 @@ func (x *BatchWriteResponse_Item) String() string {
 func (*BatchWriteResponse_Item) ProtoMessage() {}
 
 func (x *BatchWriteResponse_Item) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[42]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3328,7 +3670,7 @@ func (x *BatchWriteResponse_Item) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchWriteResponse_Item.ProtoReflect.Descriptor instead.
 func (*BatchWriteResponse_Item) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{18, 0}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{19, 0}
 }
 
 func (x *BatchWriteResponse_Item) GetResult() isBatchWriteResponse_Item_Result {
@@ -3385,7 +3727,7 @@ type ScanPage_Row struct {
 
 func (x *ScanPage_Row) Reset() {
 	*x = ScanPage_Row{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[43]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3397,7 +3739,7 @@ func (x *ScanPage_Row) String() string {
 func (*ScanPage_Row) ProtoMessage() {}
 
 func (x *ScanPage_Row) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[43]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3410,7 +3752,7 @@ func (x *ScanPage_Row) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScanPage_Row.ProtoReflect.Descriptor instead.
 func (*ScanPage_Row) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{20, 0}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{21, 0}
 }
 
 func (x *ScanPage_Row) GetKey() []byte {
@@ -3457,7 +3799,7 @@ type WriteLockRequest_Acquire struct {
 
 func (x *WriteLockRequest_Acquire) Reset() {
 	*x = WriteLockRequest_Acquire{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[44]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3469,7 +3811,7 @@ func (x *WriteLockRequest_Acquire) String() string {
 func (*WriteLockRequest_Acquire) ProtoMessage() {}
 
 func (x *WriteLockRequest_Acquire) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[44]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3482,7 +3824,7 @@ func (x *WriteLockRequest_Acquire) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteLockRequest_Acquire.ProtoReflect.Descriptor instead.
 func (*WriteLockRequest_Acquire) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{25, 0}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{26, 0}
 }
 
 func (x *WriteLockRequest_Acquire) GetTtlMs() uint64 {
@@ -3518,7 +3860,7 @@ type WriteLockRequest_Renew struct {
 
 func (x *WriteLockRequest_Renew) Reset() {
 	*x = WriteLockRequest_Renew{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[45]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3530,7 +3872,7 @@ func (x *WriteLockRequest_Renew) String() string {
 func (*WriteLockRequest_Renew) ProtoMessage() {}
 
 func (x *WriteLockRequest_Renew) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[45]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3543,7 +3885,7 @@ func (x *WriteLockRequest_Renew) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteLockRequest_Renew.ProtoReflect.Descriptor instead.
 func (*WriteLockRequest_Renew) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{25, 1}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{26, 1}
 }
 
 func (x *WriteLockRequest_Renew) GetToken() uint64 {
@@ -3570,7 +3912,7 @@ type WriteLockRequest_Release struct {
 
 func (x *WriteLockRequest_Release) Reset() {
 	*x = WriteLockRequest_Release{}
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[46]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3582,7 +3924,7 @@ func (x *WriteLockRequest_Release) String() string {
 func (*WriteLockRequest_Release) ProtoMessage() {}
 
 func (x *WriteLockRequest_Release) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_kv_proto_msgTypes[46]
+	mi := &file_fulcrum_v1_kv_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3595,7 +3937,7 @@ func (x *WriteLockRequest_Release) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteLockRequest_Release.ProtoReflect.Descriptor instead.
 func (*WriteLockRequest_Release) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{25, 2}
+	return file_fulcrum_v1_kv_proto_rawDescGZIP(), []int{26, 2}
 }
 
 func (x *WriteLockRequest_Release) GetToken() uint64 {
@@ -3629,7 +3971,7 @@ const file_fulcrum_v1_kv_proto_rawDesc = "" +
 	"\fissued_at_ms\x18\x02 \x01(\x04R\n" +
 	"issuedAtMs\x12\x1b\n" +
 	"\tnot_ready\x18\x03 \x01(\bR\bnotReady\x12\"\n" +
-	"\rretires_in_ms\x18\x04 \x01(\x04R\vretiresInMs\"\xae\x02\n" +
+	"\rretires_in_ms\x18\x04 \x01(\x04R\vretiresInMs\"\xd3\x02\n" +
 	"\vReadOptions\x129\n" +
 	"\vconsistency\x18\x01 \x01(\v2\x17.fulcrum.v1.ConsistencyR\vconsistency\x127\n" +
 	"\n" +
@@ -3641,7 +3983,8 @@ const file_fulcrum_v1_kv_proto_rawDesc = "" +
 	"\twithin_us\x18\x05 \x01(\x04R\bwithinUs\x12\x1a\n" +
 	"\bsnapshot\x18\x06 \x01(\fR\bsnapshot\x12\x1d\n" +
 	"\n" +
-	"allow_torn\x18\a \x01(\bR\tallowTorn\"m\n" +
+	"allow_torn\x18\a \x01(\bR\tallowTorn\x12#\n" +
+	"\rsilent_groups\x18\b \x03(\x04R\fsilentGroups\"m\n" +
 	"\n" +
 	"GetRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x10\n" +
@@ -3674,7 +4017,7 @@ const file_fulcrum_v1_kv_proto_rawDesc = "" +
 	"\vidempotency\x18\x04 \x01(\v2\x1a.fulcrum.v1.IdempotencyKeyR\vidempotency\x122\n" +
 	"\asession\x18\x05 \x01(\v2\x18.fulcrum.v1.SessionTokenR\asession\x12\x18\n" +
 	"\acontext\x18\x06 \x01(\fR\acontext\x12!\n" +
-	"\fwrite_quorum\x18\a \x01(\rR\vwriteQuorum\"\xa9\x02\n" +
+	"\fwrite_quorum\x18\a \x01(\rR\vwriteQuorum\"\xd3\x02\n" +
 	"\x10IncrementRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x0e\n" +
@@ -3683,8 +4026,18 @@ const file_fulcrum_v1_kv_proto_rawDesc = "" +
 	"\asession\x18\x05 \x01(\v2\x18.fulcrum.v1.SessionTokenR\asession\x12!\n" +
 	"\fwrite_quorum\x18\x06 \x01(\rR\vwriteQuorum\x12\x15\n" +
 	"\x06ttl_ms\x18\a \x01(\x04R\x05ttlMs\x12\x1e\n" +
-	"\bat_least\x18\b \x01(\x12H\x00R\aatLeast\x88\x01\x01B\v\n" +
-	"\t_at_least\"r\n" +
+	"\bat_least\x18\b \x01(\x12H\x00R\aatLeast\x88\x01\x01\x12\x1c\n" +
+	"\aat_most\x18\t \x01(\x12H\x01R\x06atMost\x88\x01\x01B\v\n" +
+	"\t_at_leastB\n" +
+	"\n" +
+	"\b_at_most\"\xe2\x01\n" +
+	"\rAppendRequest\x12\x1a\n" +
+	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x16\n" +
+	"\x06prefix\x18\x02 \x01(\fR\x06prefix\x12\x14\n" +
+	"\x05value\x18\x03 \x01(\fR\x05value\x12\x15\n" +
+	"\x06ttl_ms\x18\x04 \x01(\x04R\x05ttlMs\x12<\n" +
+	"\vidempotency\x18\x05 \x01(\v2\x1a.fulcrum.v1.IdempotencyKeyR\vidempotency\x122\n" +
+	"\asession\x18\x06 \x01(\v2\x18.fulcrum.v1.SessionTokenR\asession\"r\n" +
 	"\rWriteResponse\x122\n" +
 	"\aoutcome\x18\x01 \x01(\v2\x18.fulcrum.v1.WriteOutcomeR\aoutcome\x12-\n" +
 	"\areceipt\x18\x02 \x01(\v2\x13.fulcrum.v1.ReceiptR\areceipt\"\xa7\x01\n" +
@@ -3693,11 +4046,12 @@ const file_fulcrum_v1_kv_proto_rawDesc = "" +
 	"\x04keys\x18\x02 \x03(\fR\x04keys\x121\n" +
 	"\aoptions\x18\x03 \x01(\v2\x17.fulcrum.v1.ReadOptionsR\aoptions\x12\x19\n" +
 	"\bhas_more\x18\x04 \x01(\bR\ahasMore\x12\x16\n" +
-	"\x06moment\x18\x05 \x01(\fR\x06moment\"\xe0\x03\n" +
+	"\x06moment\x18\x05 \x01(\fR\x06moment\"\xfc\x03\n" +
 	"\x10BatchGetResponse\x127\n" +
 	"\x05items\x18\x01 \x03(\v2!.fulcrum.v1.BatchGetResponse.ItemR\x05items\x12/\n" +
 	"\breceipts\x18\x02 \x03(\v2\x13.fulcrum.v1.ReceiptR\breceipts\x12\x16\n" +
-	"\x06moment\x18\x03 \x01(\fR\x06moment\x1a\x87\x02\n" +
+	"\x06moment\x18\x03 \x01(\fR\x06moment\x12\x1a\n" +
+	"\bsnapshot\x18\x04 \x01(\fR\bsnapshot\x1a\x87\x02\n" +
 	"\x04Item\x12)\n" +
 	"\x05value\x18\x01 \x01(\v2\x11.fulcrum.v1.ValueH\x00R\x05value\x12@\n" +
 	"\amissing\x18\x02 \x01(\v2$.fulcrum.v1.BatchGetResponse.MissingH\x00R\amissing\x12)\n" +
@@ -3733,12 +4087,13 @@ const file_fulcrum_v1_kv_proto_rawDesc = "" +
 	"\tkeys_only\x18\t \x01(\bR\bkeysOnly\x12\x1d\n" +
 	"\n" +
 	"count_only\x18\n" +
-	" \x01(\bR\tcountOnly\"\xae\x02\n" +
+	" \x01(\bR\tcountOnly\"\xca\x02\n" +
 	"\bScanPage\x12,\n" +
 	"\x04rows\x18\x01 \x03(\v2\x18.fulcrum.v1.ScanPage.RowR\x04rows\x12!\n" +
 	"\fresume_token\x18\x02 \x01(\fR\vresumeToken\x12/\n" +
 	"\breceipts\x18\x03 \x03(\v2\x13.fulcrum.v1.ReceiptR\breceipts\x12\x14\n" +
-	"\x05count\x18\x04 \x01(\x04R\x05count\x1a\x89\x01\n" +
+	"\x05count\x18\x04 \x01(\x04R\x05count\x12\x1a\n" +
+	"\bsnapshot\x18\x05 \x01(\fR\bsnapshot\x1a\x89\x01\n" +
 	"\x03Row\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12'\n" +
 	"\x05value\x18\x02 \x01(\v2\x11.fulcrum.v1.ValueR\x05value\x12-\n" +
@@ -3798,7 +4153,7 @@ const file_fulcrum_v1_kv_proto_rawDesc = "" +
 	"\fresume_token\x18\x02 \x01(\fR\vresumeToken\"b\n" +
 	"\x11ListLocksResponse\x12*\n" +
 	"\x05locks\x18\x01 \x03(\v2\x14.fulcrum.v1.HeldLockR\x05locks\x12!\n" +
-	"\fresume_token\x18\x02 \x01(\fR\vresumeToken\"\xae\x02\n" +
+	"\fresume_token\x18\x02 \x01(\fR\vresumeToken\"\xd3\x02\n" +
 	"\fWatchRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x12\n" +
 	"\x03key\x18\x02 \x01(\fH\x00R\x03key\x12\x18\n" +
@@ -3807,7 +4162,8 @@ const file_fulcrum_v1_kv_proto_rawDesc = "" +
 	"\x0finclude_current\x18\x05 \x01(\bR\x0eincludeCurrent\x12%\n" +
 	"\x0eafter_snapshot\x18\x06 \x01(\fR\rafterSnapshot\x12%\n" +
 	"\x0euntil_snapshot\x18\a \x01(\fR\runtilSnapshot\x12)\n" +
-	"\x10include_renewals\x18\b \x01(\bR\x0fincludeRenewalsB\x06\n" +
+	"\x10include_renewals\x18\b \x01(\bR\x0fincludeRenewals\x12#\n" +
+	"\rcurrent_after\x18\t \x01(\fR\fcurrentAfterB\x06\n" +
 	"\x04keys\"\xba\x03\n" +
 	"\rWatchResponse\x12,\n" +
 	"\x05start\x18\x01 \x01(\v2\x16.fulcrum.v1.WatchTokenR\x05start\x12\x14\n" +
@@ -3823,9 +4179,27 @@ const file_fulcrum_v1_kv_proto_rawDesc = "" +
 	"\x10current_complete\x18\n" +
 	" \x01(\bR\x0fcurrentComplete\x12\x14\n" +
 	"\x05ended\x18\v \x01(\bR\x05endedB\x0f\n" +
-	"\r_staleness_us\";\n" +
+	"\r_staleness_us\"\xc1\x01\n" +
+	"\rMirrorRequest\x12\x1a\n" +
+	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x16\n" +
+	"\x06prefix\x18\x02 \x01(\fR\x06prefix\x12 \n" +
+	"\fmax_stale_ms\x18\x03 \x01(\x04R\n" +
+	"maxStaleMs\x12\x14\n" +
+	"\x05token\x18\x04 \x01(\fR\x05token\x12\x12\n" +
+	"\x04hits\x18\x05 \x01(\x04R\x04hits\x12\x18\n" +
+	"\alowered\x18\x06 \x01(\x04R\alowered\x12\x16\n" +
+	"\x06misses\x18\a \x01(\x04R\x06misses\"\x8d\x02\n" +
+	"\x0eMirrorResponse\x12,\n" +
+	"\x04rows\x18\x01 \x03(\v2\x18.fulcrum.v1.ScanPage.RowR\x04rows\x12\x14\n" +
+	"\x05token\x18\x02 \x01(\fR\x05token\x12 \n" +
+	"\tproven_us\x18\x03 \x01(\x12H\x00R\bprovenUs\x88\x01\x01\x12-\n" +
+	"\areceipt\x18\x04 \x01(\v2\x13.fulcrum.v1.ReceiptR\areceipt\x123\n" +
+	"\bfallback\x18\x05 \x01(\v2\x17.fulcrum.v1.ReadOptionsR\bfallback\x12#\n" +
+	"\rsilent_groups\x18\x06 \x03(\x04R\fsilentGroupsB\f\n" +
+	"\n" +
+	"_proven_us\";\n" +
 	"\x0fPipelineRequest\x12(\n" +
-	"\x03ops\x18\x01 \x03(\v2\x16.fulcrum.v1.PipelineOpR\x03ops\"\xc3\x04\n" +
+	"\x03ops\x18\x01 \x03(\v2\x16.fulcrum.v1.PipelineOpR\x03ops\"\xf8\x04\n" +
 	"\n" +
 	"PipelineOp\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12*\n" +
@@ -3839,7 +4213,8 @@ const file_fulcrum_v1_kv_proto_rawDesc = "" +
 	"\x04scan\x18\n" +
 	" \x01(\v2\x17.fulcrum.v1.ScanRequestH\x00R\x04scan\x12=\n" +
 	"\n" +
-	"write_lock\x18\f \x01(\v2\x1c.fulcrum.v1.WriteLockRequestH\x00R\twriteLock\x12\x1f\n" +
+	"write_lock\x18\f \x01(\v2\x1c.fulcrum.v1.WriteLockRequestH\x00R\twriteLock\x123\n" +
+	"\x06append\x18\r \x01(\v2\x19.fulcrum.v1.AppendRequestH\x00R\x06append\x12\x1f\n" +
 	"\vdeadline_ms\x18\x05 \x01(\rR\n" +
 	"deadlineMs\x12\x14\n" +
 	"\x05trace\x18\x06 \x01(\fR\x05trace\x121\n" +
@@ -3869,14 +4244,14 @@ const file_fulcrum_v1_kv_proto_rawDesc = "" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\x0f\n" +
 	"\vSTATE_KNOWN\x10\x01\x12\x12\n" +
 	"\x0eSTATE_NOT_SEEN\x10\x02\x12\x11\n" +
-	"\rSTATE_EXPIRED\x10\x032\xdc\n" +
-	"\n" +
+	"\rSTATE_EXPIRED\x10\x032\xdd\v\n" +
 	"\x02Kv\x12N\n" +
 	"\vOpenSession\x12\x1e.fulcrum.v1.OpenSessionRequest\x1a\x1f.fulcrum.v1.OpenSessionResponse\x126\n" +
 	"\x03Get\x12\x16.fulcrum.v1.GetRequest\x1a\x17.fulcrum.v1.GetResponse\x128\n" +
 	"\x03Put\x12\x16.fulcrum.v1.PutRequest\x1a\x19.fulcrum.v1.WriteResponse\x12>\n" +
 	"\x06Delete\x12\x19.fulcrum.v1.DeleteRequest\x1a\x19.fulcrum.v1.WriteResponse\x12D\n" +
-	"\tIncrement\x12\x1c.fulcrum.v1.IncrementRequest\x1a\x19.fulcrum.v1.WriteResponse\x12E\n" +
+	"\tIncrement\x12\x1c.fulcrum.v1.IncrementRequest\x1a\x19.fulcrum.v1.WriteResponse\x12>\n" +
+	"\x06Append\x12\x19.fulcrum.v1.AppendRequest\x1a\x19.fulcrum.v1.WriteResponse\x12E\n" +
 	"\bBatchGet\x12\x1b.fulcrum.v1.BatchGetRequest\x1a\x1c.fulcrum.v1.BatchGetResponse\x12K\n" +
 	"\n" +
 	"BatchWrite\x12\x1d.fulcrum.v1.BatchWriteRequest\x1a\x1e.fulcrum.v1.BatchWriteResponse\x127\n" +
@@ -3886,7 +4261,8 @@ const file_fulcrum_v1_kv_proto_rawDesc = "" +
 	"\tWriteLock\x12\x1c.fulcrum.v1.WriteLockRequest\x1a\x19.fulcrum.v1.WriteResponse\x12B\n" +
 	"\aGetLock\x12\x1a.fulcrum.v1.GetLockRequest\x1a\x1b.fulcrum.v1.GetLockResponse\x12H\n" +
 	"\tListLocks\x12\x1c.fulcrum.v1.ListLocksRequest\x1a\x1d.fulcrum.v1.ListLocksResponse\x12>\n" +
-	"\x05Watch\x12\x18.fulcrum.v1.WatchRequest\x1a\x19.fulcrum.v1.WatchResponse0\x01\x12I\n" +
+	"\x05Watch\x12\x18.fulcrum.v1.WatchRequest\x1a\x19.fulcrum.v1.WatchResponse0\x01\x12?\n" +
+	"\x06Mirror\x12\x19.fulcrum.v1.MirrorRequest\x1a\x1a.fulcrum.v1.MirrorResponse\x12I\n" +
 	"\bPipeline\x12\x1b.fulcrum.v1.PipelineRequest\x1a\x1c.fulcrum.v1.PipelineResponse(\x010\x01\x12K\n" +
 	"\n" +
 	"GetOutcome\x12\x1d.fulcrum.v1.GetOutcomeRequest\x1a\x1e.fulcrum.v1.GetOutcomeResponse\x12T\n" +
@@ -3908,7 +4284,7 @@ func file_fulcrum_v1_kv_proto_rawDescGZIP() []byte {
 }
 
 var file_fulcrum_v1_kv_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_fulcrum_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 47)
+var file_fulcrum_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 50)
 var file_fulcrum_v1_kv_proto_goTypes = []any{
 	(GetOutcomeResponse_State)(0),     // 0: fulcrum.v1.GetOutcomeResponse.State
 	(*BeginSnapshotRequest)(nil),      // 1: fulcrum.v1.BeginSnapshotRequest
@@ -3925,170 +4301,183 @@ var file_fulcrum_v1_kv_proto_goTypes = []any{
 	(*PutRequest)(nil),                // 12: fulcrum.v1.PutRequest
 	(*DeleteRequest)(nil),             // 13: fulcrum.v1.DeleteRequest
 	(*IncrementRequest)(nil),          // 14: fulcrum.v1.IncrementRequest
-	(*WriteResponse)(nil),             // 15: fulcrum.v1.WriteResponse
-	(*BatchGetRequest)(nil),           // 16: fulcrum.v1.BatchGetRequest
-	(*BatchGetResponse)(nil),          // 17: fulcrum.v1.BatchGetResponse
-	(*BatchWriteRequest)(nil),         // 18: fulcrum.v1.BatchWriteRequest
-	(*BatchWriteResponse)(nil),        // 19: fulcrum.v1.BatchWriteResponse
-	(*ScanRequest)(nil),               // 20: fulcrum.v1.ScanRequest
-	(*ScanPage)(nil),                  // 21: fulcrum.v1.ScanPage
-	(*DeleteRangeRequest)(nil),        // 22: fulcrum.v1.DeleteRangeRequest
-	(*DeleteRangeProgress)(nil),       // 23: fulcrum.v1.DeleteRangeProgress
-	(*AwaitLockRequest)(nil),          // 24: fulcrum.v1.AwaitLockRequest
-	(*AwaitLockResponse)(nil),         // 25: fulcrum.v1.AwaitLockResponse
-	(*WriteLockRequest)(nil),          // 26: fulcrum.v1.WriteLockRequest
-	(*HeldLock)(nil),                  // 27: fulcrum.v1.HeldLock
-	(*GetLockRequest)(nil),            // 28: fulcrum.v1.GetLockRequest
-	(*GetLockResponse)(nil),           // 29: fulcrum.v1.GetLockResponse
-	(*ListLocksRequest)(nil),          // 30: fulcrum.v1.ListLocksRequest
-	(*ListLocksResponse)(nil),         // 31: fulcrum.v1.ListLocksResponse
-	(*WatchRequest)(nil),              // 32: fulcrum.v1.WatchRequest
-	(*WatchResponse)(nil),             // 33: fulcrum.v1.WatchResponse
-	(*PipelineRequest)(nil),           // 34: fulcrum.v1.PipelineRequest
-	(*PipelineOp)(nil),                // 35: fulcrum.v1.PipelineOp
-	(*PipelineResponse)(nil),          // 36: fulcrum.v1.PipelineResponse
-	(*PipelineAnswer)(nil),            // 37: fulcrum.v1.PipelineAnswer
-	(*GetOutcomeRequest)(nil),         // 38: fulcrum.v1.GetOutcomeRequest
-	(*GetOutcomeResponse)(nil),        // 39: fulcrum.v1.GetOutcomeResponse
-	(*BatchGetResponse_Item)(nil),     // 40: fulcrum.v1.BatchGetResponse.Item
-	(*BatchGetResponse_Missing)(nil),  // 41: fulcrum.v1.BatchGetResponse.Missing
-	(*BatchGetResponse_Siblings)(nil), // 42: fulcrum.v1.BatchGetResponse.Siblings
-	(*BatchWriteResponse_Item)(nil),   // 43: fulcrum.v1.BatchWriteResponse.Item
-	(*ScanPage_Row)(nil),              // 44: fulcrum.v1.ScanPage.Row
-	(*WriteLockRequest_Acquire)(nil),  // 45: fulcrum.v1.WriteLockRequest.Acquire
-	(*WriteLockRequest_Renew)(nil),    // 46: fulcrum.v1.WriteLockRequest.Renew
-	(*WriteLockRequest_Release)(nil),  // 47: fulcrum.v1.WriteLockRequest.Release
-	(*Consistency)(nil),               // 48: fulcrum.v1.Consistency
-	(*SessionToken)(nil),              // 49: fulcrum.v1.SessionToken
-	(*Value)(nil),                     // 50: fulcrum.v1.Value
-	(*Receipt)(nil),                   // 51: fulcrum.v1.Receipt
-	(*Condition)(nil),                 // 52: fulcrum.v1.Condition
-	(*IdempotencyKey)(nil),            // 53: fulcrum.v1.IdempotencyKey
-	(*WriteOutcome)(nil),              // 54: fulcrum.v1.WriteOutcome
-	(*Write)(nil),                     // 55: fulcrum.v1.Write
-	(*WatchToken)(nil),                // 56: fulcrum.v1.WatchToken
-	(*Change)(nil),                    // 57: fulcrum.v1.Change
-	(*WatchPosition)(nil),             // 58: fulcrum.v1.WatchPosition
-	(*CallHistory)(nil),               // 59: fulcrum.v1.CallHistory
-	(*Error)(nil),                     // 60: fulcrum.v1.Error
+	(*AppendRequest)(nil),             // 15: fulcrum.v1.AppendRequest
+	(*WriteResponse)(nil),             // 16: fulcrum.v1.WriteResponse
+	(*BatchGetRequest)(nil),           // 17: fulcrum.v1.BatchGetRequest
+	(*BatchGetResponse)(nil),          // 18: fulcrum.v1.BatchGetResponse
+	(*BatchWriteRequest)(nil),         // 19: fulcrum.v1.BatchWriteRequest
+	(*BatchWriteResponse)(nil),        // 20: fulcrum.v1.BatchWriteResponse
+	(*ScanRequest)(nil),               // 21: fulcrum.v1.ScanRequest
+	(*ScanPage)(nil),                  // 22: fulcrum.v1.ScanPage
+	(*DeleteRangeRequest)(nil),        // 23: fulcrum.v1.DeleteRangeRequest
+	(*DeleteRangeProgress)(nil),       // 24: fulcrum.v1.DeleteRangeProgress
+	(*AwaitLockRequest)(nil),          // 25: fulcrum.v1.AwaitLockRequest
+	(*AwaitLockResponse)(nil),         // 26: fulcrum.v1.AwaitLockResponse
+	(*WriteLockRequest)(nil),          // 27: fulcrum.v1.WriteLockRequest
+	(*HeldLock)(nil),                  // 28: fulcrum.v1.HeldLock
+	(*GetLockRequest)(nil),            // 29: fulcrum.v1.GetLockRequest
+	(*GetLockResponse)(nil),           // 30: fulcrum.v1.GetLockResponse
+	(*ListLocksRequest)(nil),          // 31: fulcrum.v1.ListLocksRequest
+	(*ListLocksResponse)(nil),         // 32: fulcrum.v1.ListLocksResponse
+	(*WatchRequest)(nil),              // 33: fulcrum.v1.WatchRequest
+	(*WatchResponse)(nil),             // 34: fulcrum.v1.WatchResponse
+	(*MirrorRequest)(nil),             // 35: fulcrum.v1.MirrorRequest
+	(*MirrorResponse)(nil),            // 36: fulcrum.v1.MirrorResponse
+	(*PipelineRequest)(nil),           // 37: fulcrum.v1.PipelineRequest
+	(*PipelineOp)(nil),                // 38: fulcrum.v1.PipelineOp
+	(*PipelineResponse)(nil),          // 39: fulcrum.v1.PipelineResponse
+	(*PipelineAnswer)(nil),            // 40: fulcrum.v1.PipelineAnswer
+	(*GetOutcomeRequest)(nil),         // 41: fulcrum.v1.GetOutcomeRequest
+	(*GetOutcomeResponse)(nil),        // 42: fulcrum.v1.GetOutcomeResponse
+	(*BatchGetResponse_Item)(nil),     // 43: fulcrum.v1.BatchGetResponse.Item
+	(*BatchGetResponse_Missing)(nil),  // 44: fulcrum.v1.BatchGetResponse.Missing
+	(*BatchGetResponse_Siblings)(nil), // 45: fulcrum.v1.BatchGetResponse.Siblings
+	(*BatchWriteResponse_Item)(nil),   // 46: fulcrum.v1.BatchWriteResponse.Item
+	(*ScanPage_Row)(nil),              // 47: fulcrum.v1.ScanPage.Row
+	(*WriteLockRequest_Acquire)(nil),  // 48: fulcrum.v1.WriteLockRequest.Acquire
+	(*WriteLockRequest_Renew)(nil),    // 49: fulcrum.v1.WriteLockRequest.Renew
+	(*WriteLockRequest_Release)(nil),  // 50: fulcrum.v1.WriteLockRequest.Release
+	(*Consistency)(nil),               // 51: fulcrum.v1.Consistency
+	(*SessionToken)(nil),              // 52: fulcrum.v1.SessionToken
+	(*Value)(nil),                     // 53: fulcrum.v1.Value
+	(*Receipt)(nil),                   // 54: fulcrum.v1.Receipt
+	(*Condition)(nil),                 // 55: fulcrum.v1.Condition
+	(*IdempotencyKey)(nil),            // 56: fulcrum.v1.IdempotencyKey
+	(*WriteOutcome)(nil),              // 57: fulcrum.v1.WriteOutcome
+	(*Write)(nil),                     // 58: fulcrum.v1.Write
+	(*WatchToken)(nil),                // 59: fulcrum.v1.WatchToken
+	(*Change)(nil),                    // 60: fulcrum.v1.Change
+	(*WatchPosition)(nil),             // 61: fulcrum.v1.WatchPosition
+	(*CallHistory)(nil),               // 62: fulcrum.v1.CallHistory
+	(*Error)(nil),                     // 63: fulcrum.v1.Error
 }
 var file_fulcrum_v1_kv_proto_depIdxs = []int32{
-	48, // 0: fulcrum.v1.ReadOptions.consistency:type_name -> fulcrum.v1.Consistency
-	48, // 1: fulcrum.v1.ReadOptions.acceptable:type_name -> fulcrum.v1.Consistency
-	49, // 2: fulcrum.v1.ReadOptions.session:type_name -> fulcrum.v1.SessionToken
-	9,  // 3: fulcrum.v1.GetRequest.options:type_name -> fulcrum.v1.ReadOptions
-	50, // 4: fulcrum.v1.GetResponse.value:type_name -> fulcrum.v1.Value
-	51, // 5: fulcrum.v1.GetResponse.receipt:type_name -> fulcrum.v1.Receipt
-	50, // 6: fulcrum.v1.GetResponse.siblings:type_name -> fulcrum.v1.Value
-	52, // 7: fulcrum.v1.PutRequest.condition:type_name -> fulcrum.v1.Condition
-	53, // 8: fulcrum.v1.PutRequest.idempotency:type_name -> fulcrum.v1.IdempotencyKey
-	49, // 9: fulcrum.v1.PutRequest.session:type_name -> fulcrum.v1.SessionToken
-	52, // 10: fulcrum.v1.DeleteRequest.condition:type_name -> fulcrum.v1.Condition
-	53, // 11: fulcrum.v1.DeleteRequest.idempotency:type_name -> fulcrum.v1.IdempotencyKey
-	49, // 12: fulcrum.v1.DeleteRequest.session:type_name -> fulcrum.v1.SessionToken
-	53, // 13: fulcrum.v1.IncrementRequest.idempotency:type_name -> fulcrum.v1.IdempotencyKey
-	49, // 14: fulcrum.v1.IncrementRequest.session:type_name -> fulcrum.v1.SessionToken
-	54, // 15: fulcrum.v1.WriteResponse.outcome:type_name -> fulcrum.v1.WriteOutcome
-	51, // 16: fulcrum.v1.WriteResponse.receipt:type_name -> fulcrum.v1.Receipt
-	9,  // 17: fulcrum.v1.BatchGetRequest.options:type_name -> fulcrum.v1.ReadOptions
-	40, // 18: fulcrum.v1.BatchGetResponse.items:type_name -> fulcrum.v1.BatchGetResponse.Item
-	51, // 19: fulcrum.v1.BatchGetResponse.receipts:type_name -> fulcrum.v1.Receipt
-	55, // 20: fulcrum.v1.BatchWriteRequest.writes:type_name -> fulcrum.v1.Write
-	53, // 21: fulcrum.v1.BatchWriteRequest.idempotency:type_name -> fulcrum.v1.IdempotencyKey
-	49, // 22: fulcrum.v1.BatchWriteRequest.session:type_name -> fulcrum.v1.SessionToken
-	43, // 23: fulcrum.v1.BatchWriteResponse.items:type_name -> fulcrum.v1.BatchWriteResponse.Item
-	51, // 24: fulcrum.v1.BatchWriteResponse.receipts:type_name -> fulcrum.v1.Receipt
-	9,  // 25: fulcrum.v1.ScanRequest.options:type_name -> fulcrum.v1.ReadOptions
-	44, // 26: fulcrum.v1.ScanPage.rows:type_name -> fulcrum.v1.ScanPage.Row
-	51, // 27: fulcrum.v1.ScanPage.receipts:type_name -> fulcrum.v1.Receipt
-	49, // 28: fulcrum.v1.DeleteRangeRequest.session:type_name -> fulcrum.v1.SessionToken
-	51, // 29: fulcrum.v1.DeleteRangeProgress.receipts:type_name -> fulcrum.v1.Receipt
-	51, // 30: fulcrum.v1.AwaitLockResponse.receipt:type_name -> fulcrum.v1.Receipt
-	45, // 31: fulcrum.v1.WriteLockRequest.acquire:type_name -> fulcrum.v1.WriteLockRequest.Acquire
-	46, // 32: fulcrum.v1.WriteLockRequest.renew:type_name -> fulcrum.v1.WriteLockRequest.Renew
-	47, // 33: fulcrum.v1.WriteLockRequest.release:type_name -> fulcrum.v1.WriteLockRequest.Release
-	53, // 34: fulcrum.v1.WriteLockRequest.idempotency:type_name -> fulcrum.v1.IdempotencyKey
-	49, // 35: fulcrum.v1.WriteLockRequest.session:type_name -> fulcrum.v1.SessionToken
-	27, // 36: fulcrum.v1.GetLockResponse.lock:type_name -> fulcrum.v1.HeldLock
-	27, // 37: fulcrum.v1.ListLocksResponse.locks:type_name -> fulcrum.v1.HeldLock
-	56, // 38: fulcrum.v1.WatchRequest.from:type_name -> fulcrum.v1.WatchToken
-	56, // 39: fulcrum.v1.WatchResponse.start:type_name -> fulcrum.v1.WatchToken
-	44, // 40: fulcrum.v1.WatchResponse.current:type_name -> fulcrum.v1.ScanPage.Row
-	57, // 41: fulcrum.v1.WatchResponse.changes:type_name -> fulcrum.v1.Change
-	58, // 42: fulcrum.v1.WatchResponse.position:type_name -> fulcrum.v1.WatchPosition
-	35, // 43: fulcrum.v1.PipelineRequest.ops:type_name -> fulcrum.v1.PipelineOp
-	10, // 44: fulcrum.v1.PipelineOp.get:type_name -> fulcrum.v1.GetRequest
-	12, // 45: fulcrum.v1.PipelineOp.put:type_name -> fulcrum.v1.PutRequest
-	13, // 46: fulcrum.v1.PipelineOp.delete:type_name -> fulcrum.v1.DeleteRequest
-	14, // 47: fulcrum.v1.PipelineOp.increment:type_name -> fulcrum.v1.IncrementRequest
-	16, // 48: fulcrum.v1.PipelineOp.batch_get:type_name -> fulcrum.v1.BatchGetRequest
-	18, // 49: fulcrum.v1.PipelineOp.batch_write:type_name -> fulcrum.v1.BatchWriteRequest
-	20, // 50: fulcrum.v1.PipelineOp.scan:type_name -> fulcrum.v1.ScanRequest
-	26, // 51: fulcrum.v1.PipelineOp.write_lock:type_name -> fulcrum.v1.WriteLockRequest
-	59, // 52: fulcrum.v1.PipelineOp.history:type_name -> fulcrum.v1.CallHistory
-	37, // 53: fulcrum.v1.PipelineResponse.answers:type_name -> fulcrum.v1.PipelineAnswer
-	11, // 54: fulcrum.v1.PipelineAnswer.get:type_name -> fulcrum.v1.GetResponse
-	15, // 55: fulcrum.v1.PipelineAnswer.write:type_name -> fulcrum.v1.WriteResponse
-	60, // 56: fulcrum.v1.PipelineAnswer.error:type_name -> fulcrum.v1.Error
-	17, // 57: fulcrum.v1.PipelineAnswer.batch_get:type_name -> fulcrum.v1.BatchGetResponse
-	19, // 58: fulcrum.v1.PipelineAnswer.batch_write:type_name -> fulcrum.v1.BatchWriteResponse
-	21, // 59: fulcrum.v1.PipelineAnswer.scan:type_name -> fulcrum.v1.ScanPage
-	53, // 60: fulcrum.v1.GetOutcomeRequest.idempotency:type_name -> fulcrum.v1.IdempotencyKey
-	0,  // 61: fulcrum.v1.GetOutcomeResponse.state:type_name -> fulcrum.v1.GetOutcomeResponse.State
-	54, // 62: fulcrum.v1.GetOutcomeResponse.outcomes:type_name -> fulcrum.v1.WriteOutcome
-	51, // 63: fulcrum.v1.GetOutcomeResponse.receipt:type_name -> fulcrum.v1.Receipt
-	50, // 64: fulcrum.v1.BatchGetResponse.Item.value:type_name -> fulcrum.v1.Value
-	41, // 65: fulcrum.v1.BatchGetResponse.Item.missing:type_name -> fulcrum.v1.BatchGetResponse.Missing
-	60, // 66: fulcrum.v1.BatchGetResponse.Item.error:type_name -> fulcrum.v1.Error
-	42, // 67: fulcrum.v1.BatchGetResponse.Item.siblings:type_name -> fulcrum.v1.BatchGetResponse.Siblings
-	50, // 68: fulcrum.v1.BatchGetResponse.Siblings.values:type_name -> fulcrum.v1.Value
-	54, // 69: fulcrum.v1.BatchWriteResponse.Item.outcome:type_name -> fulcrum.v1.WriteOutcome
-	60, // 70: fulcrum.v1.BatchWriteResponse.Item.error:type_name -> fulcrum.v1.Error
-	50, // 71: fulcrum.v1.ScanPage.Row.value:type_name -> fulcrum.v1.Value
-	50, // 72: fulcrum.v1.ScanPage.Row.siblings:type_name -> fulcrum.v1.Value
-	7,  // 73: fulcrum.v1.Kv.OpenSession:input_type -> fulcrum.v1.OpenSessionRequest
-	10, // 74: fulcrum.v1.Kv.Get:input_type -> fulcrum.v1.GetRequest
-	12, // 75: fulcrum.v1.Kv.Put:input_type -> fulcrum.v1.PutRequest
-	13, // 76: fulcrum.v1.Kv.Delete:input_type -> fulcrum.v1.DeleteRequest
-	14, // 77: fulcrum.v1.Kv.Increment:input_type -> fulcrum.v1.IncrementRequest
-	16, // 78: fulcrum.v1.Kv.BatchGet:input_type -> fulcrum.v1.BatchGetRequest
-	18, // 79: fulcrum.v1.Kv.BatchWrite:input_type -> fulcrum.v1.BatchWriteRequest
-	20, // 80: fulcrum.v1.Kv.Scan:input_type -> fulcrum.v1.ScanRequest
-	22, // 81: fulcrum.v1.Kv.DeleteRange:input_type -> fulcrum.v1.DeleteRangeRequest
-	24, // 82: fulcrum.v1.Kv.AwaitLock:input_type -> fulcrum.v1.AwaitLockRequest
-	26, // 83: fulcrum.v1.Kv.WriteLock:input_type -> fulcrum.v1.WriteLockRequest
-	28, // 84: fulcrum.v1.Kv.GetLock:input_type -> fulcrum.v1.GetLockRequest
-	30, // 85: fulcrum.v1.Kv.ListLocks:input_type -> fulcrum.v1.ListLocksRequest
-	32, // 86: fulcrum.v1.Kv.Watch:input_type -> fulcrum.v1.WatchRequest
-	34, // 87: fulcrum.v1.Kv.Pipeline:input_type -> fulcrum.v1.PipelineRequest
-	38, // 88: fulcrum.v1.Kv.GetOutcome:input_type -> fulcrum.v1.GetOutcomeRequest
-	1,  // 89: fulcrum.v1.Kv.BeginSnapshot:input_type -> fulcrum.v1.BeginSnapshotRequest
-	3,  // 90: fulcrum.v1.Kv.KeepSnapshot:input_type -> fulcrum.v1.KeepSnapshotRequest
-	5,  // 91: fulcrum.v1.Kv.EndSnapshot:input_type -> fulcrum.v1.EndSnapshotRequest
-	8,  // 92: fulcrum.v1.Kv.OpenSession:output_type -> fulcrum.v1.OpenSessionResponse
-	11, // 93: fulcrum.v1.Kv.Get:output_type -> fulcrum.v1.GetResponse
-	15, // 94: fulcrum.v1.Kv.Put:output_type -> fulcrum.v1.WriteResponse
-	15, // 95: fulcrum.v1.Kv.Delete:output_type -> fulcrum.v1.WriteResponse
-	15, // 96: fulcrum.v1.Kv.Increment:output_type -> fulcrum.v1.WriteResponse
-	17, // 97: fulcrum.v1.Kv.BatchGet:output_type -> fulcrum.v1.BatchGetResponse
-	19, // 98: fulcrum.v1.Kv.BatchWrite:output_type -> fulcrum.v1.BatchWriteResponse
-	21, // 99: fulcrum.v1.Kv.Scan:output_type -> fulcrum.v1.ScanPage
-	23, // 100: fulcrum.v1.Kv.DeleteRange:output_type -> fulcrum.v1.DeleteRangeProgress
-	25, // 101: fulcrum.v1.Kv.AwaitLock:output_type -> fulcrum.v1.AwaitLockResponse
-	15, // 102: fulcrum.v1.Kv.WriteLock:output_type -> fulcrum.v1.WriteResponse
-	29, // 103: fulcrum.v1.Kv.GetLock:output_type -> fulcrum.v1.GetLockResponse
-	31, // 104: fulcrum.v1.Kv.ListLocks:output_type -> fulcrum.v1.ListLocksResponse
-	33, // 105: fulcrum.v1.Kv.Watch:output_type -> fulcrum.v1.WatchResponse
-	36, // 106: fulcrum.v1.Kv.Pipeline:output_type -> fulcrum.v1.PipelineResponse
-	39, // 107: fulcrum.v1.Kv.GetOutcome:output_type -> fulcrum.v1.GetOutcomeResponse
-	2,  // 108: fulcrum.v1.Kv.BeginSnapshot:output_type -> fulcrum.v1.BeginSnapshotResponse
-	4,  // 109: fulcrum.v1.Kv.KeepSnapshot:output_type -> fulcrum.v1.KeepSnapshotResponse
-	6,  // 110: fulcrum.v1.Kv.EndSnapshot:output_type -> fulcrum.v1.EndSnapshotResponse
-	92, // [92:111] is the sub-list for method output_type
-	73, // [73:92] is the sub-list for method input_type
-	73, // [73:73] is the sub-list for extension type_name
-	73, // [73:73] is the sub-list for extension extendee
-	0,  // [0:73] is the sub-list for field type_name
+	51,  // 0: fulcrum.v1.ReadOptions.consistency:type_name -> fulcrum.v1.Consistency
+	51,  // 1: fulcrum.v1.ReadOptions.acceptable:type_name -> fulcrum.v1.Consistency
+	52,  // 2: fulcrum.v1.ReadOptions.session:type_name -> fulcrum.v1.SessionToken
+	9,   // 3: fulcrum.v1.GetRequest.options:type_name -> fulcrum.v1.ReadOptions
+	53,  // 4: fulcrum.v1.GetResponse.value:type_name -> fulcrum.v1.Value
+	54,  // 5: fulcrum.v1.GetResponse.receipt:type_name -> fulcrum.v1.Receipt
+	53,  // 6: fulcrum.v1.GetResponse.siblings:type_name -> fulcrum.v1.Value
+	55,  // 7: fulcrum.v1.PutRequest.condition:type_name -> fulcrum.v1.Condition
+	56,  // 8: fulcrum.v1.PutRequest.idempotency:type_name -> fulcrum.v1.IdempotencyKey
+	52,  // 9: fulcrum.v1.PutRequest.session:type_name -> fulcrum.v1.SessionToken
+	55,  // 10: fulcrum.v1.DeleteRequest.condition:type_name -> fulcrum.v1.Condition
+	56,  // 11: fulcrum.v1.DeleteRequest.idempotency:type_name -> fulcrum.v1.IdempotencyKey
+	52,  // 12: fulcrum.v1.DeleteRequest.session:type_name -> fulcrum.v1.SessionToken
+	56,  // 13: fulcrum.v1.IncrementRequest.idempotency:type_name -> fulcrum.v1.IdempotencyKey
+	52,  // 14: fulcrum.v1.IncrementRequest.session:type_name -> fulcrum.v1.SessionToken
+	56,  // 15: fulcrum.v1.AppendRequest.idempotency:type_name -> fulcrum.v1.IdempotencyKey
+	52,  // 16: fulcrum.v1.AppendRequest.session:type_name -> fulcrum.v1.SessionToken
+	57,  // 17: fulcrum.v1.WriteResponse.outcome:type_name -> fulcrum.v1.WriteOutcome
+	54,  // 18: fulcrum.v1.WriteResponse.receipt:type_name -> fulcrum.v1.Receipt
+	9,   // 19: fulcrum.v1.BatchGetRequest.options:type_name -> fulcrum.v1.ReadOptions
+	43,  // 20: fulcrum.v1.BatchGetResponse.items:type_name -> fulcrum.v1.BatchGetResponse.Item
+	54,  // 21: fulcrum.v1.BatchGetResponse.receipts:type_name -> fulcrum.v1.Receipt
+	58,  // 22: fulcrum.v1.BatchWriteRequest.writes:type_name -> fulcrum.v1.Write
+	56,  // 23: fulcrum.v1.BatchWriteRequest.idempotency:type_name -> fulcrum.v1.IdempotencyKey
+	52,  // 24: fulcrum.v1.BatchWriteRequest.session:type_name -> fulcrum.v1.SessionToken
+	46,  // 25: fulcrum.v1.BatchWriteResponse.items:type_name -> fulcrum.v1.BatchWriteResponse.Item
+	54,  // 26: fulcrum.v1.BatchWriteResponse.receipts:type_name -> fulcrum.v1.Receipt
+	9,   // 27: fulcrum.v1.ScanRequest.options:type_name -> fulcrum.v1.ReadOptions
+	47,  // 28: fulcrum.v1.ScanPage.rows:type_name -> fulcrum.v1.ScanPage.Row
+	54,  // 29: fulcrum.v1.ScanPage.receipts:type_name -> fulcrum.v1.Receipt
+	52,  // 30: fulcrum.v1.DeleteRangeRequest.session:type_name -> fulcrum.v1.SessionToken
+	54,  // 31: fulcrum.v1.DeleteRangeProgress.receipts:type_name -> fulcrum.v1.Receipt
+	54,  // 32: fulcrum.v1.AwaitLockResponse.receipt:type_name -> fulcrum.v1.Receipt
+	48,  // 33: fulcrum.v1.WriteLockRequest.acquire:type_name -> fulcrum.v1.WriteLockRequest.Acquire
+	49,  // 34: fulcrum.v1.WriteLockRequest.renew:type_name -> fulcrum.v1.WriteLockRequest.Renew
+	50,  // 35: fulcrum.v1.WriteLockRequest.release:type_name -> fulcrum.v1.WriteLockRequest.Release
+	56,  // 36: fulcrum.v1.WriteLockRequest.idempotency:type_name -> fulcrum.v1.IdempotencyKey
+	52,  // 37: fulcrum.v1.WriteLockRequest.session:type_name -> fulcrum.v1.SessionToken
+	28,  // 38: fulcrum.v1.GetLockResponse.lock:type_name -> fulcrum.v1.HeldLock
+	28,  // 39: fulcrum.v1.ListLocksResponse.locks:type_name -> fulcrum.v1.HeldLock
+	59,  // 40: fulcrum.v1.WatchRequest.from:type_name -> fulcrum.v1.WatchToken
+	59,  // 41: fulcrum.v1.WatchResponse.start:type_name -> fulcrum.v1.WatchToken
+	47,  // 42: fulcrum.v1.WatchResponse.current:type_name -> fulcrum.v1.ScanPage.Row
+	60,  // 43: fulcrum.v1.WatchResponse.changes:type_name -> fulcrum.v1.Change
+	61,  // 44: fulcrum.v1.WatchResponse.position:type_name -> fulcrum.v1.WatchPosition
+	47,  // 45: fulcrum.v1.MirrorResponse.rows:type_name -> fulcrum.v1.ScanPage.Row
+	54,  // 46: fulcrum.v1.MirrorResponse.receipt:type_name -> fulcrum.v1.Receipt
+	9,   // 47: fulcrum.v1.MirrorResponse.fallback:type_name -> fulcrum.v1.ReadOptions
+	38,  // 48: fulcrum.v1.PipelineRequest.ops:type_name -> fulcrum.v1.PipelineOp
+	10,  // 49: fulcrum.v1.PipelineOp.get:type_name -> fulcrum.v1.GetRequest
+	12,  // 50: fulcrum.v1.PipelineOp.put:type_name -> fulcrum.v1.PutRequest
+	13,  // 51: fulcrum.v1.PipelineOp.delete:type_name -> fulcrum.v1.DeleteRequest
+	14,  // 52: fulcrum.v1.PipelineOp.increment:type_name -> fulcrum.v1.IncrementRequest
+	17,  // 53: fulcrum.v1.PipelineOp.batch_get:type_name -> fulcrum.v1.BatchGetRequest
+	19,  // 54: fulcrum.v1.PipelineOp.batch_write:type_name -> fulcrum.v1.BatchWriteRequest
+	21,  // 55: fulcrum.v1.PipelineOp.scan:type_name -> fulcrum.v1.ScanRequest
+	27,  // 56: fulcrum.v1.PipelineOp.write_lock:type_name -> fulcrum.v1.WriteLockRequest
+	15,  // 57: fulcrum.v1.PipelineOp.append:type_name -> fulcrum.v1.AppendRequest
+	62,  // 58: fulcrum.v1.PipelineOp.history:type_name -> fulcrum.v1.CallHistory
+	40,  // 59: fulcrum.v1.PipelineResponse.answers:type_name -> fulcrum.v1.PipelineAnswer
+	11,  // 60: fulcrum.v1.PipelineAnswer.get:type_name -> fulcrum.v1.GetResponse
+	16,  // 61: fulcrum.v1.PipelineAnswer.write:type_name -> fulcrum.v1.WriteResponse
+	63,  // 62: fulcrum.v1.PipelineAnswer.error:type_name -> fulcrum.v1.Error
+	18,  // 63: fulcrum.v1.PipelineAnswer.batch_get:type_name -> fulcrum.v1.BatchGetResponse
+	20,  // 64: fulcrum.v1.PipelineAnswer.batch_write:type_name -> fulcrum.v1.BatchWriteResponse
+	22,  // 65: fulcrum.v1.PipelineAnswer.scan:type_name -> fulcrum.v1.ScanPage
+	56,  // 66: fulcrum.v1.GetOutcomeRequest.idempotency:type_name -> fulcrum.v1.IdempotencyKey
+	0,   // 67: fulcrum.v1.GetOutcomeResponse.state:type_name -> fulcrum.v1.GetOutcomeResponse.State
+	57,  // 68: fulcrum.v1.GetOutcomeResponse.outcomes:type_name -> fulcrum.v1.WriteOutcome
+	54,  // 69: fulcrum.v1.GetOutcomeResponse.receipt:type_name -> fulcrum.v1.Receipt
+	53,  // 70: fulcrum.v1.BatchGetResponse.Item.value:type_name -> fulcrum.v1.Value
+	44,  // 71: fulcrum.v1.BatchGetResponse.Item.missing:type_name -> fulcrum.v1.BatchGetResponse.Missing
+	63,  // 72: fulcrum.v1.BatchGetResponse.Item.error:type_name -> fulcrum.v1.Error
+	45,  // 73: fulcrum.v1.BatchGetResponse.Item.siblings:type_name -> fulcrum.v1.BatchGetResponse.Siblings
+	53,  // 74: fulcrum.v1.BatchGetResponse.Siblings.values:type_name -> fulcrum.v1.Value
+	57,  // 75: fulcrum.v1.BatchWriteResponse.Item.outcome:type_name -> fulcrum.v1.WriteOutcome
+	63,  // 76: fulcrum.v1.BatchWriteResponse.Item.error:type_name -> fulcrum.v1.Error
+	53,  // 77: fulcrum.v1.ScanPage.Row.value:type_name -> fulcrum.v1.Value
+	53,  // 78: fulcrum.v1.ScanPage.Row.siblings:type_name -> fulcrum.v1.Value
+	7,   // 79: fulcrum.v1.Kv.OpenSession:input_type -> fulcrum.v1.OpenSessionRequest
+	10,  // 80: fulcrum.v1.Kv.Get:input_type -> fulcrum.v1.GetRequest
+	12,  // 81: fulcrum.v1.Kv.Put:input_type -> fulcrum.v1.PutRequest
+	13,  // 82: fulcrum.v1.Kv.Delete:input_type -> fulcrum.v1.DeleteRequest
+	14,  // 83: fulcrum.v1.Kv.Increment:input_type -> fulcrum.v1.IncrementRequest
+	15,  // 84: fulcrum.v1.Kv.Append:input_type -> fulcrum.v1.AppendRequest
+	17,  // 85: fulcrum.v1.Kv.BatchGet:input_type -> fulcrum.v1.BatchGetRequest
+	19,  // 86: fulcrum.v1.Kv.BatchWrite:input_type -> fulcrum.v1.BatchWriteRequest
+	21,  // 87: fulcrum.v1.Kv.Scan:input_type -> fulcrum.v1.ScanRequest
+	23,  // 88: fulcrum.v1.Kv.DeleteRange:input_type -> fulcrum.v1.DeleteRangeRequest
+	25,  // 89: fulcrum.v1.Kv.AwaitLock:input_type -> fulcrum.v1.AwaitLockRequest
+	27,  // 90: fulcrum.v1.Kv.WriteLock:input_type -> fulcrum.v1.WriteLockRequest
+	29,  // 91: fulcrum.v1.Kv.GetLock:input_type -> fulcrum.v1.GetLockRequest
+	31,  // 92: fulcrum.v1.Kv.ListLocks:input_type -> fulcrum.v1.ListLocksRequest
+	33,  // 93: fulcrum.v1.Kv.Watch:input_type -> fulcrum.v1.WatchRequest
+	35,  // 94: fulcrum.v1.Kv.Mirror:input_type -> fulcrum.v1.MirrorRequest
+	37,  // 95: fulcrum.v1.Kv.Pipeline:input_type -> fulcrum.v1.PipelineRequest
+	41,  // 96: fulcrum.v1.Kv.GetOutcome:input_type -> fulcrum.v1.GetOutcomeRequest
+	1,   // 97: fulcrum.v1.Kv.BeginSnapshot:input_type -> fulcrum.v1.BeginSnapshotRequest
+	3,   // 98: fulcrum.v1.Kv.KeepSnapshot:input_type -> fulcrum.v1.KeepSnapshotRequest
+	5,   // 99: fulcrum.v1.Kv.EndSnapshot:input_type -> fulcrum.v1.EndSnapshotRequest
+	8,   // 100: fulcrum.v1.Kv.OpenSession:output_type -> fulcrum.v1.OpenSessionResponse
+	11,  // 101: fulcrum.v1.Kv.Get:output_type -> fulcrum.v1.GetResponse
+	16,  // 102: fulcrum.v1.Kv.Put:output_type -> fulcrum.v1.WriteResponse
+	16,  // 103: fulcrum.v1.Kv.Delete:output_type -> fulcrum.v1.WriteResponse
+	16,  // 104: fulcrum.v1.Kv.Increment:output_type -> fulcrum.v1.WriteResponse
+	16,  // 105: fulcrum.v1.Kv.Append:output_type -> fulcrum.v1.WriteResponse
+	18,  // 106: fulcrum.v1.Kv.BatchGet:output_type -> fulcrum.v1.BatchGetResponse
+	20,  // 107: fulcrum.v1.Kv.BatchWrite:output_type -> fulcrum.v1.BatchWriteResponse
+	22,  // 108: fulcrum.v1.Kv.Scan:output_type -> fulcrum.v1.ScanPage
+	24,  // 109: fulcrum.v1.Kv.DeleteRange:output_type -> fulcrum.v1.DeleteRangeProgress
+	26,  // 110: fulcrum.v1.Kv.AwaitLock:output_type -> fulcrum.v1.AwaitLockResponse
+	16,  // 111: fulcrum.v1.Kv.WriteLock:output_type -> fulcrum.v1.WriteResponse
+	30,  // 112: fulcrum.v1.Kv.GetLock:output_type -> fulcrum.v1.GetLockResponse
+	32,  // 113: fulcrum.v1.Kv.ListLocks:output_type -> fulcrum.v1.ListLocksResponse
+	34,  // 114: fulcrum.v1.Kv.Watch:output_type -> fulcrum.v1.WatchResponse
+	36,  // 115: fulcrum.v1.Kv.Mirror:output_type -> fulcrum.v1.MirrorResponse
+	39,  // 116: fulcrum.v1.Kv.Pipeline:output_type -> fulcrum.v1.PipelineResponse
+	42,  // 117: fulcrum.v1.Kv.GetOutcome:output_type -> fulcrum.v1.GetOutcomeResponse
+	2,   // 118: fulcrum.v1.Kv.BeginSnapshot:output_type -> fulcrum.v1.BeginSnapshotResponse
+	4,   // 119: fulcrum.v1.Kv.KeepSnapshot:output_type -> fulcrum.v1.KeepSnapshotResponse
+	6,   // 120: fulcrum.v1.Kv.EndSnapshot:output_type -> fulcrum.v1.EndSnapshotResponse
+	100, // [100:121] is the sub-list for method output_type
+	79,  // [79:100] is the sub-list for method input_type
+	79,  // [79:79] is the sub-list for extension type_name
+	79,  // [79:79] is the sub-list for extension extendee
+	0,   // [0:79] is the sub-list for field type_name
 }
 
 func init() { file_fulcrum_v1_kv_proto_init() }
@@ -4098,18 +4487,19 @@ func file_fulcrum_v1_kv_proto_init() {
 	}
 	file_fulcrum_v1_types_proto_init()
 	file_fulcrum_v1_kv_proto_msgTypes[13].OneofWrappers = []any{}
-	file_fulcrum_v1_kv_proto_msgTypes[25].OneofWrappers = []any{
+	file_fulcrum_v1_kv_proto_msgTypes[26].OneofWrappers = []any{
 		(*WriteLockRequest_Acquire_)(nil),
 		(*WriteLockRequest_Renew_)(nil),
 		(*WriteLockRequest_Release_)(nil),
 	}
-	file_fulcrum_v1_kv_proto_msgTypes[27].OneofWrappers = []any{}
-	file_fulcrum_v1_kv_proto_msgTypes[31].OneofWrappers = []any{
+	file_fulcrum_v1_kv_proto_msgTypes[28].OneofWrappers = []any{}
+	file_fulcrum_v1_kv_proto_msgTypes[32].OneofWrappers = []any{
 		(*WatchRequest_Key)(nil),
 		(*WatchRequest_Prefix)(nil),
 	}
-	file_fulcrum_v1_kv_proto_msgTypes[32].OneofWrappers = []any{}
-	file_fulcrum_v1_kv_proto_msgTypes[34].OneofWrappers = []any{
+	file_fulcrum_v1_kv_proto_msgTypes[33].OneofWrappers = []any{}
+	file_fulcrum_v1_kv_proto_msgTypes[35].OneofWrappers = []any{}
+	file_fulcrum_v1_kv_proto_msgTypes[37].OneofWrappers = []any{
 		(*PipelineOp_Get)(nil),
 		(*PipelineOp_Put)(nil),
 		(*PipelineOp_Delete)(nil),
@@ -4118,8 +4508,9 @@ func file_fulcrum_v1_kv_proto_init() {
 		(*PipelineOp_BatchWrite)(nil),
 		(*PipelineOp_Scan)(nil),
 		(*PipelineOp_WriteLock)(nil),
+		(*PipelineOp_Append)(nil),
 	}
-	file_fulcrum_v1_kv_proto_msgTypes[36].OneofWrappers = []any{
+	file_fulcrum_v1_kv_proto_msgTypes[39].OneofWrappers = []any{
 		(*PipelineAnswer_Get)(nil),
 		(*PipelineAnswer_Write)(nil),
 		(*PipelineAnswer_Error)(nil),
@@ -4127,13 +4518,13 @@ func file_fulcrum_v1_kv_proto_init() {
 		(*PipelineAnswer_BatchWrite)(nil),
 		(*PipelineAnswer_Scan)(nil),
 	}
-	file_fulcrum_v1_kv_proto_msgTypes[39].OneofWrappers = []any{
+	file_fulcrum_v1_kv_proto_msgTypes[42].OneofWrappers = []any{
 		(*BatchGetResponse_Item_Value)(nil),
 		(*BatchGetResponse_Item_Missing)(nil),
 		(*BatchGetResponse_Item_Error)(nil),
 		(*BatchGetResponse_Item_Siblings)(nil),
 	}
-	file_fulcrum_v1_kv_proto_msgTypes[42].OneofWrappers = []any{
+	file_fulcrum_v1_kv_proto_msgTypes[45].OneofWrappers = []any{
 		(*BatchWriteResponse_Item_Outcome)(nil),
 		(*BatchWriteResponse_Item_Error)(nil),
 	}
@@ -4143,7 +4534,7 @@ func file_fulcrum_v1_kv_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_fulcrum_v1_kv_proto_rawDesc), len(file_fulcrum_v1_kv_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   47,
+			NumMessages:   50,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -618,7 +618,8 @@ type CommitRequest struct {
 	FirstAttempt *TransactionId                `protobuf:"bytes,2,opt,name=first_attempt,json=firstAttempt,proto3" json:"first_attempt,omitempty"`
 	Reads        []*CommitRequest_CheckedRead  `protobuf:"bytes,3,rep,name=reads,proto3" json:"reads,omitempty"`
 	Conditions   []*CommitRequest_KeyCondition `protobuf:"bytes,4,rep,name=conditions,proto3" json:"conditions,omitempty"`
-	// Each key may occur only once. The group of the first key is the home group, which keeps the outcome.
+	// Each key may occur only once. The group of the first key is the home group, which keeps the outcome. Appends must
+	// have the keyspace and the partition key of the first write, so list them first.
 	Writes  []*CommitRequest_KeyWrite `protobuf:"bytes,5,rep,name=writes,proto3" json:"writes,omitempty"`
 	Session *SessionToken             `protobuf:"bytes,6,opt,name=session,proto3" json:"session,omitempty"`
 	// The ranges that the transaction has read. At most 16, with 10,000 rows in all. Equal ranges count once, and
@@ -1904,7 +1905,7 @@ func (x *CommitRequest_KeyCondition) GetCondition() *Condition {
 type CommitRequest_KeyWrite struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Keyspace string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	// The write's condition and an increment's `at_least` are treated like those in `CommitRequest.conditions`.
+	// The write's condition and an increment's bounds are treated like those in `CommitRequest.conditions`.
 	Write         *Write `protobuf:"bytes,2,opt,name=write,proto3" json:"write,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1961,7 +1962,9 @@ type CommitResponse_Committed struct {
 	Versions []uint64 `protobuf:"varint,1,rep,packed,name=versions,proto3" json:"versions,omitempty"`
 	// Number of replication rounds that the response waited for: 0 without writes, 1 for one group or for groups
 	// that voted at once, and 2 if the home group voted last.
-	Rounds        uint32 `protobuf:"varint,2,opt,name=rounds,proto3" json:"rounds,omitempty"`
+	Rounds uint32 `protobuf:"varint,2,opt,name=rounds,proto3" json:"rounds,omitempty"`
+	// The key of each append, in the order of the request.
+	AppendedKeys  [][]byte `protobuf:"bytes,3,rep,name=appended_keys,json=appendedKeys,proto3" json:"appended_keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2008,6 +2011,13 @@ func (x *CommitResponse_Committed) GetRounds() uint32 {
 		return x.Rounds
 	}
 	return 0
+}
+
+func (x *CommitResponse_Committed) GetAppendedKeys() [][]byte {
+	if x != nil {
+		return x.AppendedKeys
+	}
+	return nil
 }
 
 type CommitResponse_ConditionFailed struct {
@@ -2074,10 +2084,12 @@ func (x *CommitResponse_ConditionFailed) GetFence() bool {
 }
 
 type TransactionOutcomeResponse_Part struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Keyspace      uint64                 `protobuf:"varint,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	Group         uint64                 `protobuf:"varint,2,opt,name=group,proto3" json:"group,omitempty"`
-	Version       uint64                 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"`
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Keyspace uint64                 `protobuf:"varint,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	Group    uint64                 `protobuf:"varint,2,opt,name=group,proto3" json:"group,omitempty"`
+	Version  uint64                 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"`
+	// In the home group of a transaction with appends: the number of the first one. Each further one has the next.
+	FirstAppended *uint64 `protobuf:"varint,4,opt,name=first_appended,json=firstAppended,proto3,oneof" json:"first_appended,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2129,6 +2141,13 @@ func (x *TransactionOutcomeResponse_Part) GetGroup() uint64 {
 func (x *TransactionOutcomeResponse_Part) GetVersion() uint64 {
 	if x != nil {
 		return x.Version
+	}
+	return 0
+}
+
+func (x *TransactionOutcomeResponse_Part) GetFirstAppended() uint64 {
+	if x != nil && x.FirstAppended != nil {
+		return *x.FirstAppended
 	}
 	return 0
 }
@@ -2258,14 +2277,15 @@ const file_fulcrum_v1_transactions_proto_rawDesc = "" +
 	"\tcondition\x18\x03 \x01(\v2\x15.fulcrum.v1.ConditionR\tcondition\x1aO\n" +
 	"\bKeyWrite\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12'\n" +
-	"\x05write\x18\x02 \x01(\v2\x11.fulcrum.v1.WriteR\x05write\"\xbe\x03\n" +
+	"\x05write\x18\x02 \x01(\v2\x11.fulcrum.v1.WriteR\x05write\"\xe3\x03\n" +
 	"\x0eCommitResponse\x12D\n" +
 	"\tcommitted\x18\x01 \x01(\v2$.fulcrum.v1.CommitResponse.CommittedH\x00R\tcommitted\x12W\n" +
 	"\x10condition_failed\x18\x02 \x01(\v2*.fulcrum.v1.CommitResponse.ConditionFailedH\x00R\x0fconditionFailed\x12/\n" +
-	"\breceipts\x18\x03 \x03(\v2\x13.fulcrum.v1.ReceiptR\breceipts\x1a?\n" +
+	"\breceipts\x18\x03 \x03(\v2\x13.fulcrum.v1.ReceiptR\breceipts\x1ad\n" +
 	"\tCommitted\x12\x1a\n" +
 	"\bversions\x18\x01 \x03(\x04R\bversions\x12\x16\n" +
-	"\x06rounds\x18\x02 \x01(\rR\x06rounds\x1a\x8f\x01\n" +
+	"\x06rounds\x18\x02 \x01(\rR\x06rounds\x12#\n" +
+	"\rappended_keys\x18\x03 \x03(\fR\fappendedKeys\x1a\x8f\x01\n" +
 	"\x0fConditionFailed\x12$\n" +
 	"\x03key\x18\x01 \x01(\v2\x12.fulcrum.v1.KeyRefR\x03key\x12,\n" +
 	"\x0fcurrent_version\x18\x02 \x01(\x04H\x00R\x0ecurrentVersion\x88\x01\x01\x12\x14\n" +
@@ -2295,16 +2315,18 @@ const file_fulcrum_v1_transactions_proto_rawDesc = "" +
 	"\x02id\x18\x01 \x01(\v2\x19.fulcrum.v1.TransactionIdR\x02id\x127\n" +
 	"\rfirst_written\x18\x02 \x01(\v2\x12.fulcrum.v1.KeyRefR\ffirstWritten\x12\x16\n" +
 	"\x06settle\x18\x03 \x01(\bR\x06settle\x124\n" +
-	"\x16first_written_verified\x18\x04 \x01(\bR\x14firstWrittenVerified\"\xd9\x03\n" +
+	"\x16first_written_verified\x18\x04 \x01(\bR\x14firstWrittenVerified\"\x99\x04\n" +
 	"\x1aTransactionOutcomeResponse\x12B\n" +
 	"\x05state\x18\x01 \x01(\x0e2,.fulcrum.v1.TransactionOutcomeResponse.StateR\x05state\x12A\n" +
 	"\x05parts\x18\x02 \x03(\v2+.fulcrum.v1.TransactionOutcomeResponse.PartR\x05parts\x12,\n" +
 	"\x05cause\x18\x03 \x01(\v2\x16.fulcrum.v1.AbortCauseR\x05cause\x12-\n" +
-	"\areceipt\x18\x04 \x01(\v2\x13.fulcrum.v1.ReceiptR\areceipt\x1aR\n" +
+	"\areceipt\x18\x04 \x01(\v2\x13.fulcrum.v1.ReceiptR\areceipt\x1a\x91\x01\n" +
 	"\x04Part\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\x04R\bkeyspace\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\x04R\x05group\x12\x18\n" +
-	"\aversion\x18\x03 \x01(\x04R\aversion\"\x82\x01\n" +
+	"\aversion\x18\x03 \x01(\x04R\aversion\x12*\n" +
+	"\x0efirst_appended\x18\x04 \x01(\x04H\x00R\rfirstAppended\x88\x01\x01B\x11\n" +
+	"\x0f_first_appended\"\x82\x01\n" +
 	"\x05State\x12\x15\n" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fSTATE_COMMITTED\x10\x01\x12\x11\n" +
@@ -2503,6 +2525,7 @@ func file_fulcrum_v1_transactions_proto_init() {
 	}
 	file_fulcrum_v1_transactions_proto_msgTypes[16].OneofWrappers = []any{}
 	file_fulcrum_v1_transactions_proto_msgTypes[26].OneofWrappers = []any{}
+	file_fulcrum_v1_transactions_proto_msgTypes[27].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

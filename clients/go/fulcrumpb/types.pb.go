@@ -278,6 +278,9 @@ const (
 	// `sync`: the backup's read lease was still valid after the get was evaluated, and no pending entry could change its
 	// keys. The proof covers only these keys. The receipt's index can precede acknowledged writes of other keys.
 	StalenessBasis_STALENESS_BASIS_READ_LEASE StalenessBasis = 6
+	// The client's own copy has answered, and a response of Kv.Mirror has proved its age. The receipt names no group,
+	// replica or position.
+	StalenessBasis_STALENESS_BASIS_MIRROR StalenessBasis = 7
 )
 
 // Enum value maps for StalenessBasis.
@@ -290,6 +293,7 @@ var (
 		4: "STALENESS_BASIS_QUORUM",
 		5: "STALENESS_BASIS_REPAIR",
 		6: "STALENESS_BASIS_READ_LEASE",
+		7: "STALENESS_BASIS_MIRROR",
 	}
 	StalenessBasis_value = map[string]int32{
 		"STALENESS_BASIS_UNSPECIFIED":      0,
@@ -299,6 +303,7 @@ var (
 		"STALENESS_BASIS_QUORUM":           4,
 		"STALENESS_BASIS_REPAIR":           5,
 		"STALENESS_BASIS_READ_LEASE":       6,
+		"STALENESS_BASIS_MIRROR":           7,
 	}
 )
 
@@ -1523,6 +1528,7 @@ type Write struct {
 	//	*Write_Delete_
 	//	*Write_Increment_
 	//	*Write_Renew_
+	//	*Write_Append_
 	Mutation isWrite_Mutation `protobuf_oneof:"mutation"`
 	// `leaderless`: the causal context of the values that the write replaces.
 	Context       []byte `protobuf:"bytes,6,opt,name=context,proto3" json:"context,omitempty"`
@@ -1617,6 +1623,15 @@ func (x *Write) GetRenew() *Write_Renew {
 	return nil
 }
 
+func (x *Write) GetAppend() *Write_Append {
+	if x != nil {
+		if x, ok := x.Mutation.(*Write_Append_); ok {
+			return x.Append
+		}
+	}
+	return nil
+}
+
 func (x *Write) GetContext() []byte {
 	if x != nil {
 		return x.Context
@@ -1645,6 +1660,10 @@ type Write_Renew_ struct {
 	Renew *Write_Renew `protobuf:"bytes,7,opt,name=renew,proto3,oneof"`
 }
 
+type Write_Append_ struct {
+	Append *Write_Append `protobuf:"bytes,8,opt,name=append,proto3,oneof"`
+}
+
 func (*Write_Put_) isWrite_Mutation() {}
 
 func (*Write_Delete_) isWrite_Mutation() {}
@@ -1652,6 +1671,8 @@ func (*Write_Delete_) isWrite_Mutation() {}
 func (*Write_Increment_) isWrite_Mutation() {}
 
 func (*Write_Renew_) isWrite_Mutation() {}
+
+func (*Write_Append_) isWrite_Mutation() {}
 
 type WriteOutcome struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1663,6 +1684,7 @@ type WriteOutcome struct {
 	//	*WriteOutcome_Incremented_
 	//	*WriteOutcome_NotIncremented_
 	//	*WriteOutcome_TooManySiblings_
+	//	*WriteOutcome_Appended_
 	Outcome       isWriteOutcome_Outcome `protobuf_oneof:"outcome"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1759,6 +1781,15 @@ func (x *WriteOutcome) GetTooManySiblings() *WriteOutcome_TooManySiblings {
 	return nil
 }
 
+func (x *WriteOutcome) GetAppended() *WriteOutcome_Appended {
+	if x != nil {
+		if x, ok := x.Outcome.(*WriteOutcome_Appended_); ok {
+			return x.Appended
+		}
+	}
+	return nil
+}
+
 type isWriteOutcome_Outcome interface {
 	isWriteOutcome_Outcome()
 }
@@ -1790,6 +1821,10 @@ type WriteOutcome_TooManySiblings_ struct {
 	TooManySiblings *WriteOutcome_TooManySiblings `protobuf:"bytes,6,opt,name=too_many_siblings,json=tooManySiblings,proto3,oneof"`
 }
 
+type WriteOutcome_Appended_ struct {
+	Appended *WriteOutcome_Appended `protobuf:"bytes,7,opt,name=appended,proto3,oneof"`
+}
+
 func (*WriteOutcome_Applied_) isWriteOutcome_Outcome() {}
 
 func (*WriteOutcome_ConditionFailed_) isWriteOutcome_Outcome() {}
@@ -1801,6 +1836,8 @@ func (*WriteOutcome_Incremented_) isWriteOutcome_Outcome() {}
 func (*WriteOutcome_NotIncremented_) isWriteOutcome_Outcome() {}
 
 func (*WriteOutcome_TooManySiblings_) isWriteOutcome_Outcome() {}
+
+func (*WriteOutcome_Appended_) isWriteOutcome_Outcome() {}
 
 // Details of an error. They are part of the gRPC status details and of batch and pipeline responses.
 type Error struct {
@@ -3085,7 +3122,9 @@ type Write_Increment struct {
 	// none. Not in `leaderless` keyspaces.
 	TtlMs uint64 `protobuf:"varint,2,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
 	// A condition: the counter must have at least this value after the increment. Not in `leaderless` keyspaces.
-	AtLeast       *int64 `protobuf:"zigzag64,3,opt,name=at_least,json=atLeast,proto3,oneof" json:"at_least,omitempty"`
+	AtLeast *int64 `protobuf:"zigzag64,3,opt,name=at_least,json=atLeast,proto3,oneof" json:"at_least,omitempty"`
+	// Like `at_least`, but the upper bound. It needs cluster version 3.
+	AtMost        *int64 `protobuf:"zigzag64,4,opt,name=at_most,json=atMost,proto3,oneof" json:"at_most,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3141,6 +3180,67 @@ func (x *Write_Increment) GetAtLeast() int64 {
 	return 0
 }
 
+func (x *Write_Increment) GetAtMost() int64 {
+	if x != nil && x.AtMost != nil {
+		return *x.AtMost
+	}
+	return 0
+}
+
+// See Kv.Append. `key` is the prefix, and can occur in several writes of a request. The write has no condition.
+type Write_Append struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Value []byte                 `protobuf:"bytes,1,opt,name=value,proto3" json:"value,omitempty"`
+	// Time to live in milliseconds. 0 means that the value never expires.
+	TtlMs         uint64 `protobuf:"varint,2,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Write_Append) Reset() {
+	*x = Write_Append{}
+	mi := &file_fulcrum_v1_types_proto_msgTypes[32]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Write_Append) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Write_Append) ProtoMessage() {}
+
+func (x *Write_Append) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_types_proto_msgTypes[32]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Write_Append.ProtoReflect.Descriptor instead.
+func (*Write_Append) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_types_proto_rawDescGZIP(), []int{10, 3}
+}
+
+func (x *Write_Append) GetValue() []byte {
+	if x != nil {
+		return x.Value
+	}
+	return nil
+}
+
+func (x *Write_Append) GetTtlMs() uint64 {
+	if x != nil {
+		return x.TtlMs
+	}
+	return 0
+}
+
 // Extends the expiry of a value, and never shortens it. The write needs the condition `version`. Value and version
 // stay the same, and watches report nothing. Not in `async` and `leaderless` keyspaces.
 type Write_Renew struct {
@@ -3153,7 +3253,7 @@ type Write_Renew struct {
 
 func (x *Write_Renew) Reset() {
 	*x = Write_Renew{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[32]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3165,7 +3265,7 @@ func (x *Write_Renew) String() string {
 func (*Write_Renew) ProtoMessage() {}
 
 func (x *Write_Renew) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[32]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3178,7 +3278,7 @@ func (x *Write_Renew) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Write_Renew.ProtoReflect.Descriptor instead.
 func (*Write_Renew) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_types_proto_rawDescGZIP(), []int{10, 3}
+	return file_fulcrum_v1_types_proto_rawDescGZIP(), []int{10, 4}
 }
 
 func (x *Write_Renew) GetTtlMs() uint64 {
@@ -3199,7 +3299,7 @@ type WriteOutcome_Applied struct {
 
 func (x *WriteOutcome_Applied) Reset() {
 	*x = WriteOutcome_Applied{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[33]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3211,7 +3311,7 @@ func (x *WriteOutcome_Applied) String() string {
 func (*WriteOutcome_Applied) ProtoMessage() {}
 
 func (x *WriteOutcome_Applied) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[33]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3245,13 +3345,15 @@ type WriteOutcome_ConditionFailed struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Current version of the key, if it has a value.
 	CurrentVersion *uint64 `protobuf:"varint,1,opt,name=current_version,json=currentVersion,proto3,oneof" json:"current_version,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// If a bound has refused an increment: see Incremented.
+	ExpiresAtMs   uint64 `protobuf:"varint,2,opt,name=expires_at_ms,json=expiresAtMs,proto3" json:"expires_at_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *WriteOutcome_ConditionFailed) Reset() {
 	*x = WriteOutcome_ConditionFailed{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[34]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3263,7 +3365,7 @@ func (x *WriteOutcome_ConditionFailed) String() string {
 func (*WriteOutcome_ConditionFailed) ProtoMessage() {}
 
 func (x *WriteOutcome_ConditionFailed) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[34]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3286,6 +3388,13 @@ func (x *WriteOutcome_ConditionFailed) GetCurrentVersion() uint64 {
 	return 0
 }
 
+func (x *WriteOutcome_ConditionFailed) GetExpiresAtMs() uint64 {
+	if x != nil {
+		return x.ExpiresAtMs
+	}
+	return 0
+}
+
 type WriteOutcome_Stored struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The causal context for the client's next write of the key.
@@ -3298,7 +3407,7 @@ type WriteOutcome_Stored struct {
 
 func (x *WriteOutcome_Stored) Reset() {
 	*x = WriteOutcome_Stored{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[35]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3310,7 +3419,7 @@ func (x *WriteOutcome_Stored) String() string {
 func (*WriteOutcome_Stored) ProtoMessage() {}
 
 func (x *WriteOutcome_Stored) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[35]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3345,14 +3454,16 @@ type WriteOutcome_Incremented struct {
 	// 0 in `leaderless` keyspaces.
 	Version uint64 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
 	// The counter after the increment. In `leaderless`, it lacks increments that the replica has not received yet.
-	Value         int64 `protobuf:"zigzag64,2,opt,name=value,proto3" json:"value,omitempty"`
+	Value int64 `protobuf:"zigzag64,2,opt,name=value,proto3" json:"value,omitempty"`
+	// When the counter expires, in milliseconds since the Unix epoch. 0 means never. Always 0 before cluster version 3.
+	ExpiresAtMs   uint64 `protobuf:"varint,3,opt,name=expires_at_ms,json=expiresAtMs,proto3" json:"expires_at_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *WriteOutcome_Incremented) Reset() {
 	*x = WriteOutcome_Incremented{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[36]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3364,7 +3475,7 @@ func (x *WriteOutcome_Incremented) String() string {
 func (*WriteOutcome_Incremented) ProtoMessage() {}
 
 func (x *WriteOutcome_Incremented) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[36]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3394,6 +3505,75 @@ func (x *WriteOutcome_Incremented) GetValue() int64 {
 	return 0
 }
 
+func (x *WriteOutcome_Incremented) GetExpiresAtMs() uint64 {
+	if x != nil {
+		return x.ExpiresAtMs
+	}
+	return 0
+}
+
+type WriteOutcome_Appended struct {
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Version uint64                 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
+	// The integer part that the group has chosen.
+	Number uint64 `protobuf:"varint,2,opt,name=number,proto3" json:"number,omitempty"`
+	// The encoding of that part. The key is the prefix, followed by these bytes.
+	Suffix        []byte `protobuf:"bytes,3,opt,name=suffix,proto3" json:"suffix,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WriteOutcome_Appended) Reset() {
+	*x = WriteOutcome_Appended{}
+	mi := &file_fulcrum_v1_types_proto_msgTypes[38]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WriteOutcome_Appended) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WriteOutcome_Appended) ProtoMessage() {}
+
+func (x *WriteOutcome_Appended) ProtoReflect() protoreflect.Message {
+	mi := &file_fulcrum_v1_types_proto_msgTypes[38]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WriteOutcome_Appended.ProtoReflect.Descriptor instead.
+func (*WriteOutcome_Appended) Descriptor() ([]byte, []int) {
+	return file_fulcrum_v1_types_proto_rawDescGZIP(), []int{11, 4}
+}
+
+func (x *WriteOutcome_Appended) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+func (x *WriteOutcome_Appended) GetNumber() uint64 {
+	if x != nil {
+		return x.Number
+	}
+	return 0
+}
+
+func (x *WriteOutcome_Appended) GetSuffix() []byte {
+	if x != nil {
+		return x.Suffix
+	}
+	return nil
+}
+
 type WriteOutcome_NotIncremented struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Whether the result would overflow. Otherwise the key's value is not a counter.
@@ -3404,7 +3584,7 @@ type WriteOutcome_NotIncremented struct {
 
 func (x *WriteOutcome_NotIncremented) Reset() {
 	*x = WriteOutcome_NotIncremented{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[37]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3416,7 +3596,7 @@ func (x *WriteOutcome_NotIncremented) String() string {
 func (*WriteOutcome_NotIncremented) ProtoMessage() {}
 
 func (x *WriteOutcome_NotIncremented) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[37]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3429,7 +3609,7 @@ func (x *WriteOutcome_NotIncremented) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteOutcome_NotIncremented.ProtoReflect.Descriptor instead.
 func (*WriteOutcome_NotIncremented) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_types_proto_rawDescGZIP(), []int{11, 4}
+	return file_fulcrum_v1_types_proto_rawDescGZIP(), []int{11, 5}
 }
 
 func (x *WriteOutcome_NotIncremented) GetOverflow() bool {
@@ -3447,7 +3627,7 @@ type WriteOutcome_TooManySiblings struct {
 
 func (x *WriteOutcome_TooManySiblings) Reset() {
 	*x = WriteOutcome_TooManySiblings{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[38]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3459,7 +3639,7 @@ func (x *WriteOutcome_TooManySiblings) String() string {
 func (*WriteOutcome_TooManySiblings) ProtoMessage() {}
 
 func (x *WriteOutcome_TooManySiblings) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[38]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3472,7 +3652,7 @@ func (x *WriteOutcome_TooManySiblings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteOutcome_TooManySiblings.ProtoReflect.Descriptor instead.
 func (*WriteOutcome_TooManySiblings) Descriptor() ([]byte, []int) {
-	return file_fulcrum_v1_types_proto_rawDescGZIP(), []int{11, 5}
+	return file_fulcrum_v1_types_proto_rawDescGZIP(), []int{11, 6}
 }
 
 type WatchPosition_LoadingSlots struct {
@@ -3487,7 +3667,7 @@ type WatchPosition_LoadingSlots struct {
 
 func (x *WatchPosition_LoadingSlots) Reset() {
 	*x = WatchPosition_LoadingSlots{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[39]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3499,7 +3679,7 @@ func (x *WatchPosition_LoadingSlots) String() string {
 func (*WatchPosition_LoadingSlots) ProtoMessage() {}
 
 func (x *WatchPosition_LoadingSlots) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[39]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3540,7 +3720,7 @@ type WatchToken_Included struct {
 
 func (x *WatchToken_Included) Reset() {
 	*x = WatchToken_Included{}
-	mi := &file_fulcrum_v1_types_proto_msgTypes[41]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3552,7 +3732,7 @@ func (x *WatchToken_Included) String() string {
 func (*WatchToken_Included) ProtoMessage() {}
 
 func (x *WatchToken_Included) ProtoReflect() protoreflect.Message {
-	mi := &file_fulcrum_v1_types_proto_msgTypes[41]
+	mi := &file_fulcrum_v1_types_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3669,14 +3849,15 @@ const file_fulcrum_v1_types_proto_rawDesc = "" +
 	"\x05value\x18\x01 \x01(\fR\x05value\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12\"\n" +
 	"\rexpires_at_ms\x18\x03 \x01(\x04R\vexpiresAtMs\x12\"\n" +
-	"\rwritten_at_ms\x18\x04 \x01(\x04R\vwrittenAtMs\"\xc5\x04\n" +
+	"\rwritten_at_ms\x18\x04 \x01(\x04R\vwrittenAtMs\"\xdb\x05\n" +
 	"\x05Write\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x123\n" +
 	"\tcondition\x18\x02 \x01(\v2\x15.fulcrum.v1.ConditionR\tcondition\x12)\n" +
 	"\x03put\x18\x03 \x01(\v2\x15.fulcrum.v1.Write.PutH\x00R\x03put\x122\n" +
 	"\x06delete\x18\x04 \x01(\v2\x18.fulcrum.v1.Write.DeleteH\x00R\x06delete\x12;\n" +
 	"\tincrement\x18\x05 \x01(\v2\x1b.fulcrum.v1.Write.IncrementH\x00R\tincrement\x12/\n" +
-	"\x05renew\x18\a \x01(\v2\x17.fulcrum.v1.Write.RenewH\x00R\x05renew\x12\x18\n" +
+	"\x05renew\x18\a \x01(\v2\x17.fulcrum.v1.Write.RenewH\x00R\x05renew\x122\n" +
+	"\x06append\x18\b \x01(\v2\x18.fulcrum.v1.Write.AppendH\x00R\x06append\x12\x18\n" +
 	"\acontext\x18\x06 \x01(\fR\acontext\x1aw\n" +
 	"\x03Put\x12\x14\n" +
 	"\x05value\x18\x01 \x01(\fR\x05value\x12\x15\n" +
@@ -3684,35 +3865,48 @@ const file_fulcrum_v1_types_proto_rawDesc = "" +
 	"\rexpires_at_ms\x18\x03 \x01(\x04R\vexpiresAtMs\x12\x1f\n" +
 	"\vkeep_expiry\x18\x04 \x01(\bR\n" +
 	"keepExpiry\x1a\b\n" +
-	"\x06Delete\x1a_\n" +
+	"\x06Delete\x1a\x89\x01\n" +
 	"\tIncrement\x12\x0e\n" +
 	"\x02by\x18\x01 \x01(\x12R\x02by\x12\x15\n" +
 	"\x06ttl_ms\x18\x02 \x01(\x04R\x05ttlMs\x12\x1e\n" +
-	"\bat_least\x18\x03 \x01(\x12H\x00R\aatLeast\x88\x01\x01B\v\n" +
-	"\t_at_least\x1a\x1e\n" +
+	"\bat_least\x18\x03 \x01(\x12H\x00R\aatLeast\x88\x01\x01\x12\x1c\n" +
+	"\aat_most\x18\x04 \x01(\x12H\x01R\x06atMost\x88\x01\x01B\v\n" +
+	"\t_at_leastB\n" +
+	"\n" +
+	"\b_at_most\x1a5\n" +
+	"\x06Append\x12\x14\n" +
+	"\x05value\x18\x01 \x01(\fR\x05value\x12\x15\n" +
+	"\x06ttl_ms\x18\x02 \x01(\x04R\x05ttlMs\x1a\x1e\n" +
 	"\x05Renew\x12\x15\n" +
 	"\x06ttl_ms\x18\x01 \x01(\x04R\x05ttlMsB\n" +
 	"\n" +
-	"\bmutation\"\xb3\x06\n" +
+	"\bmutation\"\x92\b\n" +
 	"\fWriteOutcome\x12<\n" +
 	"\aapplied\x18\x01 \x01(\v2 .fulcrum.v1.WriteOutcome.AppliedH\x00R\aapplied\x12U\n" +
 	"\x10condition_failed\x18\x02 \x01(\v2(.fulcrum.v1.WriteOutcome.ConditionFailedH\x00R\x0fconditionFailed\x129\n" +
 	"\x06stored\x18\x03 \x01(\v2\x1f.fulcrum.v1.WriteOutcome.StoredH\x00R\x06stored\x12H\n" +
 	"\vincremented\x18\x04 \x01(\v2$.fulcrum.v1.WriteOutcome.IncrementedH\x00R\vincremented\x12R\n" +
 	"\x0fnot_incremented\x18\x05 \x01(\v2'.fulcrum.v1.WriteOutcome.NotIncrementedH\x00R\x0enotIncremented\x12V\n" +
-	"\x11too_many_siblings\x18\x06 \x01(\v2(.fulcrum.v1.WriteOutcome.TooManySiblingsH\x00R\x0ftooManySiblings\x1a=\n" +
+	"\x11too_many_siblings\x18\x06 \x01(\v2(.fulcrum.v1.WriteOutcome.TooManySiblingsH\x00R\x0ftooManySiblings\x12?\n" +
+	"\bappended\x18\a \x01(\v2!.fulcrum.v1.WriteOutcome.AppendedH\x00R\bappended\x1a=\n" +
 	"\aApplied\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x12\x18\n" +
-	"\aexisted\x18\x02 \x01(\bR\aexisted\x1aS\n" +
+	"\aexisted\x18\x02 \x01(\bR\aexisted\x1aw\n" +
 	"\x0fConditionFailed\x12,\n" +
-	"\x0fcurrent_version\x18\x01 \x01(\x04H\x00R\x0ecurrentVersion\x88\x01\x01B\x12\n" +
+	"\x0fcurrent_version\x18\x01 \x01(\x04H\x00R\x0ecurrentVersion\x88\x01\x01\x12\"\n" +
+	"\rexpires_at_ms\x18\x02 \x01(\x04R\vexpiresAtMsB\x12\n" +
 	"\x10_current_version\x1a>\n" +
 	"\x06Stored\x12\x18\n" +
 	"\acontext\x18\x01 \x01(\fR\acontext\x12\x1a\n" +
-	"\bsiblings\x18\x02 \x01(\rR\bsiblings\x1a=\n" +
+	"\bsiblings\x18\x02 \x01(\rR\bsiblings\x1aa\n" +
 	"\vIncremented\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x12R\x05value\x1a,\n" +
+	"\x05value\x18\x02 \x01(\x12R\x05value\x12\"\n" +
+	"\rexpires_at_ms\x18\x03 \x01(\x04R\vexpiresAtMs\x1aT\n" +
+	"\bAppended\x12\x18\n" +
+	"\aversion\x18\x01 \x01(\x04R\aversion\x12\x16\n" +
+	"\x06number\x18\x02 \x01(\x04R\x06number\x12\x16\n" +
+	"\x06suffix\x18\x03 \x01(\fR\x06suffix\x1a,\n" +
 	"\x0eNotIncremented\x12\x1a\n" +
 	"\boverflow\x18\x01 \x01(\bR\boverflow\x1a\x11\n" +
 	"\x0fTooManySiblingsB\t\n" +
@@ -3866,7 +4060,7 @@ const file_fulcrum_v1_types_proto_rawDesc = "" +
 	"\x11FSYNC_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fFSYNC_ALWAYS\x10\x01\x12\x12\n" +
 	"\x0eFSYNC_INTERVAL\x10\x02\x12\x0f\n" +
-	"\vFSYNC_NEVER\x10\x03*\xed\x01\n" +
+	"\vFSYNC_NEVER\x10\x03*\x89\x02\n" +
 	"\x0eStalenessBasis\x12\x1f\n" +
 	"\x1bSTALENESS_BASIS_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15STALENESS_BASIS_LEASE\x10\x01\x12$\n" +
@@ -3874,7 +4068,8 @@ const file_fulcrum_v1_types_proto_rawDesc = "" +
 	"\x1dSTALENESS_BASIS_HEARTBEAT_ACK\x10\x03\x12\x1a\n" +
 	"\x16STALENESS_BASIS_QUORUM\x10\x04\x12\x1a\n" +
 	"\x16STALENESS_BASIS_REPAIR\x10\x05\x12\x1e\n" +
-	"\x1aSTALENESS_BASIS_READ_LEASE\x10\x06*l\n" +
+	"\x1aSTALENESS_BASIS_READ_LEASE\x10\x06\x12\x1a\n" +
+	"\x16STALENESS_BASIS_MIRROR\x10\a*l\n" +
 	"\tLoweredBy\x12\x1a\n" +
 	"\x16LOWERED_BY_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13LOWERED_BY_DISTANCE\x10\x01\x12\x12\n" +
@@ -3903,7 +4098,7 @@ func file_fulcrum_v1_types_proto_rawDescGZIP() []byte {
 }
 
 var file_fulcrum_v1_types_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
-var file_fulcrum_v1_types_proto_msgTypes = make([]protoimpl.MessageInfo, 42)
+var file_fulcrum_v1_types_proto_msgTypes = make([]protoimpl.MessageInfo, 44)
 var file_fulcrum_v1_types_proto_goTypes = []any{
 	(Role)(0),                            // 0: fulcrum.v1.Role
 	(Mode)(0),                            // 1: fulcrum.v1.Mode
@@ -3946,16 +4141,18 @@ var file_fulcrum_v1_types_proto_goTypes = []any{
 	(*Write_Put)(nil),                    // 38: fulcrum.v1.Write.Put
 	(*Write_Delete)(nil),                 // 39: fulcrum.v1.Write.Delete
 	(*Write_Increment)(nil),              // 40: fulcrum.v1.Write.Increment
-	(*Write_Renew)(nil),                  // 41: fulcrum.v1.Write.Renew
-	(*WriteOutcome_Applied)(nil),         // 42: fulcrum.v1.WriteOutcome.Applied
-	(*WriteOutcome_ConditionFailed)(nil), // 43: fulcrum.v1.WriteOutcome.ConditionFailed
-	(*WriteOutcome_Stored)(nil),          // 44: fulcrum.v1.WriteOutcome.Stored
-	(*WriteOutcome_Incremented)(nil),     // 45: fulcrum.v1.WriteOutcome.Incremented
-	(*WriteOutcome_NotIncremented)(nil),  // 46: fulcrum.v1.WriteOutcome.NotIncremented
-	(*WriteOutcome_TooManySiblings)(nil), // 47: fulcrum.v1.WriteOutcome.TooManySiblings
-	(*WatchPosition_LoadingSlots)(nil),   // 48: fulcrum.v1.WatchPosition.LoadingSlots
-	nil,                                  // 49: fulcrum.v1.WatchToken.GroupsEntry
-	(*WatchToken_Included)(nil),          // 50: fulcrum.v1.WatchToken.Included
+	(*Write_Append)(nil),                 // 41: fulcrum.v1.Write.Append
+	(*Write_Renew)(nil),                  // 42: fulcrum.v1.Write.Renew
+	(*WriteOutcome_Applied)(nil),         // 43: fulcrum.v1.WriteOutcome.Applied
+	(*WriteOutcome_ConditionFailed)(nil), // 44: fulcrum.v1.WriteOutcome.ConditionFailed
+	(*WriteOutcome_Stored)(nil),          // 45: fulcrum.v1.WriteOutcome.Stored
+	(*WriteOutcome_Incremented)(nil),     // 46: fulcrum.v1.WriteOutcome.Incremented
+	(*WriteOutcome_Appended)(nil),        // 47: fulcrum.v1.WriteOutcome.Appended
+	(*WriteOutcome_NotIncremented)(nil),  // 48: fulcrum.v1.WriteOutcome.NotIncremented
+	(*WriteOutcome_TooManySiblings)(nil), // 49: fulcrum.v1.WriteOutcome.TooManySiblings
+	(*WatchPosition_LoadingSlots)(nil),   // 50: fulcrum.v1.WatchPosition.LoadingSlots
+	nil,                                  // 51: fulcrum.v1.WatchToken.GroupsEntry
+	(*WatchToken_Included)(nil),          // 52: fulcrum.v1.WatchToken.Included
 }
 var file_fulcrum_v1_types_proto_depIdxs = []int32{
 	30, // 0: fulcrum.v1.Consistency.linearizable:type_name -> fulcrum.v1.Consistency.Linearizable
@@ -3979,38 +4176,40 @@ var file_fulcrum_v1_types_proto_depIdxs = []int32{
 	38, // 18: fulcrum.v1.Write.put:type_name -> fulcrum.v1.Write.Put
 	39, // 19: fulcrum.v1.Write.delete:type_name -> fulcrum.v1.Write.Delete
 	40, // 20: fulcrum.v1.Write.increment:type_name -> fulcrum.v1.Write.Increment
-	41, // 21: fulcrum.v1.Write.renew:type_name -> fulcrum.v1.Write.Renew
-	42, // 22: fulcrum.v1.WriteOutcome.applied:type_name -> fulcrum.v1.WriteOutcome.Applied
-	43, // 23: fulcrum.v1.WriteOutcome.condition_failed:type_name -> fulcrum.v1.WriteOutcome.ConditionFailed
-	44, // 24: fulcrum.v1.WriteOutcome.stored:type_name -> fulcrum.v1.WriteOutcome.Stored
-	45, // 25: fulcrum.v1.WriteOutcome.incremented:type_name -> fulcrum.v1.WriteOutcome.Incremented
-	46, // 26: fulcrum.v1.WriteOutcome.not_incremented:type_name -> fulcrum.v1.WriteOutcome.NotIncremented
-	47, // 27: fulcrum.v1.WriteOutcome.too_many_siblings:type_name -> fulcrum.v1.WriteOutcome.TooManySiblings
-	6,  // 28: fulcrum.v1.Error.action:type_name -> fulcrum.v1.ErrorAction
-	10, // 29: fulcrum.v1.Error.seen:type_name -> fulcrum.v1.LogPosition
-	9,  // 30: fulcrum.v1.Error.level:type_name -> fulcrum.v1.Consistency
-	1,  // 31: fulcrum.v1.Error.mode:type_name -> fulcrum.v1.Mode
-	25, // 32: fulcrum.v1.Error.transaction:type_name -> fulcrum.v1.TransactionId
-	26, // 33: fulcrum.v1.Error.abort:type_name -> fulcrum.v1.AbortCause
-	10, // 34: fulcrum.v1.WatchPosition.position:type_name -> fulcrum.v1.LogPosition
-	48, // 35: fulcrum.v1.WatchPosition.loading_slots:type_name -> fulcrum.v1.WatchPosition.LoadingSlots
-	49, // 36: fulcrum.v1.WatchToken.groups:type_name -> fulcrum.v1.WatchToken.GroupsEntry
-	50, // 37: fulcrum.v1.WatchToken.included:type_name -> fulcrum.v1.WatchToken.Included
-	10, // 38: fulcrum.v1.Change.position:type_name -> fulcrum.v1.LogPosition
-	18, // 39: fulcrum.v1.Change.put:type_name -> fulcrum.v1.Value
-	18, // 40: fulcrum.v1.Change.renewed:type_name -> fulcrum.v1.Value
-	25, // 41: fulcrum.v1.Change.transaction:type_name -> fulcrum.v1.TransactionId
-	7,  // 42: fulcrum.v1.AbortCause.kind:type_name -> fulcrum.v1.AbortCause.Kind
-	25, // 43: fulcrum.v1.AbortCause.other:type_name -> fulcrum.v1.TransactionId
-	8,  // 44: fulcrum.v1.CallHistory.state:type_name -> fulcrum.v1.CallHistory.State
-	10, // 45: fulcrum.v1.SessionToken.GroupsEntry.value:type_name -> fulcrum.v1.LogPosition
-	13, // 46: fulcrum.v1.SessionToken.ClocksEntry.value:type_name -> fulcrum.v1.VersionVector
-	22, // 47: fulcrum.v1.WatchToken.GroupsEntry.value:type_name -> fulcrum.v1.WatchPosition
-	48, // [48:48] is the sub-list for method output_type
-	48, // [48:48] is the sub-list for method input_type
-	48, // [48:48] is the sub-list for extension type_name
-	48, // [48:48] is the sub-list for extension extendee
-	0,  // [0:48] is the sub-list for field type_name
+	42, // 21: fulcrum.v1.Write.renew:type_name -> fulcrum.v1.Write.Renew
+	41, // 22: fulcrum.v1.Write.append:type_name -> fulcrum.v1.Write.Append
+	43, // 23: fulcrum.v1.WriteOutcome.applied:type_name -> fulcrum.v1.WriteOutcome.Applied
+	44, // 24: fulcrum.v1.WriteOutcome.condition_failed:type_name -> fulcrum.v1.WriteOutcome.ConditionFailed
+	45, // 25: fulcrum.v1.WriteOutcome.stored:type_name -> fulcrum.v1.WriteOutcome.Stored
+	46, // 26: fulcrum.v1.WriteOutcome.incremented:type_name -> fulcrum.v1.WriteOutcome.Incremented
+	48, // 27: fulcrum.v1.WriteOutcome.not_incremented:type_name -> fulcrum.v1.WriteOutcome.NotIncremented
+	49, // 28: fulcrum.v1.WriteOutcome.too_many_siblings:type_name -> fulcrum.v1.WriteOutcome.TooManySiblings
+	47, // 29: fulcrum.v1.WriteOutcome.appended:type_name -> fulcrum.v1.WriteOutcome.Appended
+	6,  // 30: fulcrum.v1.Error.action:type_name -> fulcrum.v1.ErrorAction
+	10, // 31: fulcrum.v1.Error.seen:type_name -> fulcrum.v1.LogPosition
+	9,  // 32: fulcrum.v1.Error.level:type_name -> fulcrum.v1.Consistency
+	1,  // 33: fulcrum.v1.Error.mode:type_name -> fulcrum.v1.Mode
+	25, // 34: fulcrum.v1.Error.transaction:type_name -> fulcrum.v1.TransactionId
+	26, // 35: fulcrum.v1.Error.abort:type_name -> fulcrum.v1.AbortCause
+	10, // 36: fulcrum.v1.WatchPosition.position:type_name -> fulcrum.v1.LogPosition
+	50, // 37: fulcrum.v1.WatchPosition.loading_slots:type_name -> fulcrum.v1.WatchPosition.LoadingSlots
+	51, // 38: fulcrum.v1.WatchToken.groups:type_name -> fulcrum.v1.WatchToken.GroupsEntry
+	52, // 39: fulcrum.v1.WatchToken.included:type_name -> fulcrum.v1.WatchToken.Included
+	10, // 40: fulcrum.v1.Change.position:type_name -> fulcrum.v1.LogPosition
+	18, // 41: fulcrum.v1.Change.put:type_name -> fulcrum.v1.Value
+	18, // 42: fulcrum.v1.Change.renewed:type_name -> fulcrum.v1.Value
+	25, // 43: fulcrum.v1.Change.transaction:type_name -> fulcrum.v1.TransactionId
+	7,  // 44: fulcrum.v1.AbortCause.kind:type_name -> fulcrum.v1.AbortCause.Kind
+	25, // 45: fulcrum.v1.AbortCause.other:type_name -> fulcrum.v1.TransactionId
+	8,  // 46: fulcrum.v1.CallHistory.state:type_name -> fulcrum.v1.CallHistory.State
+	10, // 47: fulcrum.v1.SessionToken.GroupsEntry.value:type_name -> fulcrum.v1.LogPosition
+	13, // 48: fulcrum.v1.SessionToken.ClocksEntry.value:type_name -> fulcrum.v1.VersionVector
+	22, // 49: fulcrum.v1.WatchToken.GroupsEntry.value:type_name -> fulcrum.v1.WatchPosition
+	50, // [50:50] is the sub-list for method output_type
+	50, // [50:50] is the sub-list for method input_type
+	50, // [50:50] is the sub-list for extension type_name
+	50, // [50:50] is the sub-list for extension extendee
+	0,  // [0:50] is the sub-list for field type_name
 }
 
 func init() { file_fulcrum_v1_types_proto_init() }
@@ -4038,6 +4237,7 @@ func file_fulcrum_v1_types_proto_init() {
 		(*Write_Delete_)(nil),
 		(*Write_Increment_)(nil),
 		(*Write_Renew_)(nil),
+		(*Write_Append_)(nil),
 	}
 	file_fulcrum_v1_types_proto_msgTypes[11].OneofWrappers = []any{
 		(*WriteOutcome_Applied_)(nil),
@@ -4046,6 +4246,7 @@ func file_fulcrum_v1_types_proto_init() {
 		(*WriteOutcome_Incremented_)(nil),
 		(*WriteOutcome_NotIncremented_)(nil),
 		(*WriteOutcome_TooManySiblings_)(nil),
+		(*WriteOutcome_Appended_)(nil),
 	}
 	file_fulcrum_v1_types_proto_msgTypes[12].OneofWrappers = []any{}
 	file_fulcrum_v1_types_proto_msgTypes[13].OneofWrappers = []any{}
@@ -4059,14 +4260,14 @@ func file_fulcrum_v1_types_proto_init() {
 	file_fulcrum_v1_types_proto_msgTypes[17].OneofWrappers = []any{}
 	file_fulcrum_v1_types_proto_msgTypes[19].OneofWrappers = []any{}
 	file_fulcrum_v1_types_proto_msgTypes[31].OneofWrappers = []any{}
-	file_fulcrum_v1_types_proto_msgTypes[34].OneofWrappers = []any{}
+	file_fulcrum_v1_types_proto_msgTypes[35].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_fulcrum_v1_types_proto_rawDesc), len(file_fulcrum_v1_types_proto_rawDesc)),
 			NumEnums:      9,
-			NumMessages:   42,
+			NumMessages:   44,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -57,6 +57,13 @@ class Routers:
         self.batches: list[kv.BatchGetRequest] = []
         self.scans: list[kv.ScanRequest] = []
         """The scans that have opened a stream."""
+        self.watches: list[kv.WatchRequest] = []
+        self.mirror_calls: asyncio.Queue[kv.MirrorRequest] = asyncio.Queue()
+        self.mirror_responses: asyncio.Queue[Any] = asyncio.Queue()
+        """A call of a mirror waits for one of these, instead of the script."""
+        self.gets: list[kv.GetRequest] = []
+        self.snapshot_calls: list[str] = []
+        """Each renewal and release, such as `keep TOKEN` and `end TOKEN`."""
         self.ports: list[int] = []
         self.arrivals: list[Arrival] = []
         self.id_requests: list[Arrival] = []
@@ -79,6 +86,9 @@ class Routers:
             "Kv/DeleteRange": (self._single, kv.DeleteRangeRequest, kv.DeleteRangeProgress),
             "Kv/Watch": (self._single, kv.WatchRequest, kv.WatchResponse),
             "Kv/Put": (self._single, kv.PutRequest, kv.WriteResponse),
+            "Kv/Mirror": (self._mirror, kv.MirrorRequest, kv.MirrorResponse),
+            "Kv/KeepSnapshot": (self._snapshot, kv.KeepSnapshotRequest, kv.KeepSnapshotResponse),
+            "Kv/EndSnapshot": (self._snapshot, kv.EndSnapshotRequest, kv.EndSnapshotResponse),
             "Kv/OpenSession": (self._unscripted, kv.OpenSessionRequest, kv.OpenSessionResponse),
             "Admin/GetKeyspace": (self._unscripted, admin.GetKeyspaceRequest, admin.Keyspace),
         }
@@ -96,6 +106,8 @@ class Routers:
                     self.arrivals.append(self._arrival(stream, call.put.idempotency))
                     if call.HasField("batch_get"):
                         self.batches.append(call.batch_get)
+                    if call.HasField("get"):
+                        self.gets.append(call.get)
                 answer = next(self._script)
                 if answer in (DRAINED, REFUSED):
                     last_stream_id = stream._stream.id if answer == DRAINED else 0
@@ -113,6 +125,8 @@ class Routers:
     async def _single(self, stream: Any) -> None:
         if isinstance(request := await stream.recv_message(), kv.ScanRequest):
             self.scans.append(request)
+        if isinstance(request, kv.WatchRequest):
+            self.watches.append(request)
         header = stream.metadata.get("fulcrum-call-bin")
         self.histories.append(header and pb.CallHistory.FromString(header))
         for response in next(self._script):
@@ -121,6 +135,20 @@ class Routers:
             if "error" in response:
                 raise grpclib.GRPCError(grpclib.Status.UNAVAILABLE, "scripted", pb.Error(**response["error"]))
             await stream.send_message(stream._send_type(**response))
+
+    async def _mirror(self, stream: Any) -> None:
+        self.mirror_calls.put_nowait(await stream.recv_message())
+        response = await self.mirror_responses.get()
+        if "error" in response:
+            raise grpclib.GRPCError(grpclib.Status.UNAVAILABLE, "scripted", pb.Error(**response["error"]))
+        await stream.send_message(kv.MirrorResponse(**response))
+
+    async def _snapshot(self, stream: Any) -> None:
+        """Fails each call, which the client must ignore."""
+        request = await stream.recv_message()
+        verb = "keep" if isinstance(request, kv.KeepSnapshotRequest) else "end"
+        self.snapshot_calls.append(f"{verb} {request.snapshot.decode()}")
+        raise grpclib.GRPCError(grpclib.Status.INVALID_ARGUMENT, "scripted")
 
     async def _unscripted(self, stream: Any) -> None:
         if isinstance(await stream.recv_message(), kv.OpenSessionRequest):

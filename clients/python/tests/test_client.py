@@ -30,7 +30,7 @@ def test_the_code_of_the_readme_runs(fulcrum_keyspace: fulcrum.Keyspace) -> None
     names["db"].close()
 
 
-@pytest.mark.parametrize("name", ["Client", "Keyspace", "Transaction", "Lease", "Scan", "Watch"])
+@pytest.mark.parametrize("name", ["Client", "Keyspace", "Transaction", "Lease", "Mirror", "Scan", "Watch"])
 def test_both_clients_have_the_same_calls(name: str) -> None:
     def public(module: object) -> set[str]:
         return {attribute for attribute in dir(getattr(module, name)) if not attribute.startswith("_")}
@@ -158,6 +158,12 @@ def test_writes_of_one_key_keep_the_bounds_of_its_increments(
     apply("3", (-1, 0))
     apply((-2, 0), (5, 5))
     assert shared.siblings(prefix).values == [b"5"]
+
+    # The client checks an upper bound itself if it knows the value.
+    with pytest.raises(fulcrum.ConditionFailedError):
+        fulcrum_db.transact(lambda t: (t.put(shared, prefix, "3"), t.increment(shared, prefix, at_most=3)))
+    with pytest.raises(fulcrum.InvalidError, match="drop the bound"):
+        fulcrum_db.transact(lambda t: (t.increment(shared, prefix, at_most=3), t.delete(shared, prefix)))
 
 
 def test_the_garbage_collector_ends_an_abandoned_watch_without_errors(

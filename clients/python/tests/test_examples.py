@@ -6,8 +6,8 @@ import importlib
 import os
 import runpy
 import signal
-import threading
 from collections import Counter
+from itertools import islice
 from typing import Any
 
 import pytest
@@ -81,59 +81,104 @@ def test_the_lock_admits_one_holder_and_fences_a_former_one(
 
 
 def test_the_queue_runs_each_job_and_survives_a_dead_worker(
-    capsys: pytest.CaptureFixture[str], attempts: list[bool]
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    jobs = load("job_queue", "['TEA']", capsys)
-    payloads = [f"job {number}" for number in range(50)]
-    concurrently(lambda number: jobs.submit(payloads[number]), range(50))
+    jobs = load("job_queue", "[7] ['tea']", capsys)
+    payloads = [f"job {number}" for number in range(30)]
+    handled: list[str] = []
+
+    def submit_or_work(number: int) -> None:
+        """The first 5 workers start with an empty queue."""
+        if number == 5:
+            for payload in payloads[1:]:
+                jobs.submit(payload)
+        else:
+            jobs.work(handled.append)
+
+    def submit_and_fail(t: fulcrum.Transaction) -> None:
+        jobs.submit(t, "never")
+        raise KeyError
+
+    with pytest.raises(KeyError):
+        jobs.db.transact(submit_and_fail)
+    jobs.submit("tomorrow", delay=86400)
+    concurrently(submit_or_work, range(len(payloads)))
+
+    jobs.submit(payloads[0])
     if (pid := os.fork()) == 0:
         try:
+            jobs.LEASE = 0.2
             jobs.work(lambda _: os.kill(os.getpid(), signal.SIGKILL))
         finally:
             os._exit(1)
-    assert os.waitpid(pid, 0)[1] == signal.SIGKILL and len(jobs.queue.locks()) == 1
-    handled: list[str] = []
-
-    def handle(payload: str) -> str:
-        handled.append(payload)
-        return payload
-
-    def worker(_: int) -> None:
-        while jobs.queue.count((jobs.Q, "job")):
-            jobs.work(handle)
-
-    concurrently(worker, range(10))
+    assert os.waitpid(pid, 0)[1] == signal.SIGKILL
+    jobs.work(handled.append)
     assert sorted(handled) == sorted(payloads)
-    assert sorted(row.value for row in jobs.queue.scan((jobs.Q, "result"))) == sorted(["TEA", *payloads])
-    print(f"failed claims and turns per job: {attempts.count(False)} / {len(payloads)}")
-    assert attempts.count(False) < len(payloads)
+
+    # A job whose workers all die becomes a dead letter.
+    jobs.submit("fatal")
+    with monkeypatch.context() as patch:
+        patch.setattr(jobs, "LEASE", 0)
+        for _ in range(jobs.ATTEMPTS):
+            jobs.claim()
+    jobs.submit("next")
+    while jobs.queue.count(jobs.DEAD) < 2:
+        jobs.work(jobs.submit)
+    dead = [
+        (row.value["payload"], row.value["attempts"], row.value["error"][:10]) for row in jobs.queue.scan(jobs.DEAD)
+    ]
+    assert dead == [("tea", 3, "ValueError"), ("fatal", 3, "the lease ")]
+    assert [row.value["payload"] for row in jobs.queue.scan(jobs.JOBS)] == ["next", "tomorrow"]
 
 
 def test_the_rate_limiter_admits_exactly_its_limit(capsys: pytest.CaptureFixture[str]) -> None:
     limiter = load("rate_limiter", "[True, True, False]", capsys)
-    assert sum(concurrently(lambda _: limiter.allow("bob", limit=20), range(60))) == 20
-    # Rejected requests do not extend the window.
-    assert limiter.allow("carol", limit=1, window=0.3)
-    until(lambda: limiter.allow("carol", limit=1, window=60))
+    assert not limiter.retry_after("bob", window=600)
+    waits = concurrently(lambda _: limiter.retry_after("bob", limit=20), range(60))
+    assert waits.count(0) == 19 and all(500 < wait <= 601 for wait in waits if wait)
+    assert limiter.limits.get("bob").value == b"20"
+    # Refused requests do not extend the window.
+    assert not limiter.retry_after("carol", limit=1, window=0.3)
+    until(lambda: not limiter.retry_after("carol", limit=1, window=60))
 
 
-def test_the_cache_starts_complete_and_follows_changes(capsys: pytest.CaptureFixture[str]) -> None:
-    example = load("config_cache", "{'colours': ['green', 'white']}", capsys)
-    keys = [("service", str(number)) for number in range(200)]
-    example.config.put_many(dict.fromkeys(keys, "0"))
-    writer = threading.Thread(target=concurrently, args=(lambda n: example.config.put(keys[n % 7], str(n)), range(70)))
-    writer.start()
-    cache = example.Cache("service")
-    assert len(cache.values) == 200
-    writer.join()
-    example.config.delete(keys[-1])
-    expected = {row.parts[1]: row.value for row in example.config.scan(("service",))}
-    until(lambda: cache.values == expected)
+def test_a_reader_of_the_feed_misses_no_post_of_concurrent_writers(capsys: pytest.CaptureFixture[str]) -> None:
+    feed = load("feed", "['alice has joined', 'hello'] ['hello']", capsys)
+
+    def read_or_write(number: int) -> list[str]:
+        if number == 0:
+            # The second reader repeats the post at which the first has stopped.
+            return [*islice(feed.unread("jam", "bob"), 10), *islice(feed.unread("jam", "bob"), 1, 16)]
+        feed.join("jam", f"user {number % 5}")
+        feed.post("jam", f"post {number}")
+        return []
+
+    assert concurrently(read_or_write, range(21))[0] == feed.newest("jam", 100)[::-1]
+
+
+def test_the_leaderboard_has_one_row_with_the_best_score_of_each_player(capsys: pytest.CaptureFixture[str]) -> None:
+    board = load("leaderboard", "[('bob', 10), ('alice', 9.5)] 3", capsys)
+    concurrently(lambda n: board.submit("golf", f"player {n % 3}", n / 2 - 8), range(18))
+    assert board.top("golf") == [("player 2", 0.5), ("player 1", 0), ("player 0", -0.5)]
+    assert [board.rank("golf", name) for name in ("player 0", "player 2", "bob")] == [3, 1, None]
+
+
+def test_the_cache_follows_changes_and_a_replaced_keyspace(capsys: pytest.CaptureFixture[str]) -> None:
+    example = load("config_cache", "['green', 'white']", capsys)
+    assert (example.setting("colours"), example.setting("size", 7)) == (["green", "white"], 7)
+
+    def is_cached(name: str, value: object) -> bool:
+        entry = example.cache.get(("app", name))
+        return bool(entry and entry.receipt.basis == "mirror" and example.setting(name) == value)
 
     with fulcrum.connect(timeout=30) as db:
+        db.keyspace("config").put(("app", "size"), "8")
+        until(lambda: is_cached("size", 8))
         db.drop_keyspace("config")
-        db.create_keyspace("config", groups=1, codec=fulcrum.JSON).put(("service", "new"), 1)
-    until(lambda: cache.values == {"new": 1})
+        db.create_keyspace("config", groups=1).put(("app", "new"), "1")
+    until(lambda: example.cache._inner._follower.copy.rows.keys() == {fulcrum.encode_key(("app", "new"))})
+    until(lambda: is_cached("new", 1))
+    assert example.setting("colours") is None
 
 
 def test_the_cart_loses_no_concurrent_change(capsys: pytest.CaptureFixture[str]) -> None:

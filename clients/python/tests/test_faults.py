@@ -1,6 +1,7 @@
 """Both clients behind a network that loses responses, breaks connections and goes silent."""
 
 import asyncio
+import gc
 import os
 import time
 from typing import Any
@@ -9,7 +10,7 @@ import pytest
 from support import Proxy, break_lock, done, fails_with, transact
 
 import fulcrum
-from fulcrum import _client_id, _lease, _pipeline
+from fulcrum import _client_id, _core, _lease, _pipeline
 from fulcrum.v1 import kv_pb2, types_pb2
 
 
@@ -37,7 +38,7 @@ async def test_a_write_whose_response_is_lost_is_applied_once(
     assert [row.value for row in shared.scan(prefix + "txn/")] == [b"1"] * 6
 
 
-async def test_an_unknown_outcome_is_reported_and_a_transaction_can_be_looked_up(
+async def test_an_unknown_outcome_is_reported_and_can_be_looked_up(
     connect: Any, proxy: Proxy, shared: fulcrum.Keyspace, prefix: str
 ) -> None:
     db = await connect(proxy.address)
@@ -55,7 +56,41 @@ async def test_an_unknown_outcome_is_reported_and_a_transaction_can_be_looked_up
         assert not raised.value.nothing_applied
         proxy.is_frozen = False
         proxy.break_connections()
-    assert await done(db.outcome(raised.value)) is True
+        assert await done(db.outcome(raised.value)) is True
+
+
+async def test_a_write_can_be_looked_up_while_its_error_exists(
+    connect: Any, shared: fulcrum.Keyspace, prefix: str, monkeypatch: Any
+) -> None:
+    db, call = await connect(), _core.Core.call
+    keyspace = db.keyspace(shared.name)
+    keys: list[types_pb2.IdempotencyKey] = []
+
+    async def lose(core: Any, method: Any, request: Any, retries: Any) -> Any:
+        value = getattr(request, "value", None)
+        response = None if value == b"unsent" else await call(core, method, request, retries)
+        if value is not None:
+            keys.append(request.idempotency)
+        if value in (b"unsent", b"lost"):
+            raise fulcrum.UnknownOutcomeError("no response")
+        return response
+
+    async def unknown(value: str) -> fulcrum.UnknownOutcomeError:
+        try:
+            await done(keyspace.put(prefix, value, if_absent=True))
+        except fulcrum.UnknownOutcomeError as error:
+            return error
+        raise AssertionError("the put has succeeded")
+
+    monkeypatch.setattr(_core.Core, "call", lose)
+    errors = [await unknown(value) for value in ("lost", "lost", "unsent")]
+    await done(keyspace.put(prefix, "later"))
+    assert [await done(db.outcome(error)) for error in errors] == [True, False, None]
+
+    errors.clear()
+    gc.collect()
+    await done(keyspace.put(prefix, "last"))
+    assert keys[-1].low_water == keys[-1].sequence
 
 
 async def test_a_batch_repeats_only_the_writes_that_can_still_succeed(
@@ -81,6 +116,11 @@ async def test_a_batch_repeats_only_the_writes_that_can_still_succeed(
     assert list(raised.value.errors) == [f"{prefix}e".encode()] and not raised.value.nothing_applied
     assert shared.count(prefix) == 4
 
+    # The repeated write keeps its condition.
+    with pytest.raises(fulcrum.BatchError, match="condition"):
+        values = {prefix + "a": "", prefix + "b": "OVERLOADED"}
+        await done(keyspace.put_many(values, conditions={prefix + "b": {"if_absent": True}}))
+
 
 async def test_a_leaderless_increment_is_not_repeated(connect: Any, proxy: Proxy, prefix: str) -> None:
     db = await connect(proxy.address)
@@ -88,9 +128,10 @@ async def test_a_leaderless_increment_is_not_repeated(connect: Any, proxy: Proxy
     counters = await done(db.create_keyspace("counters", exist_ok=True, **options))
     await done(counters.get(prefix))
     proxy.lose_response_to = b"hits"
-    with pytest.raises(fulcrum.UnknownOutcomeError):
+    with pytest.raises(fulcrum.UnknownOutcomeError) as raised:
         await done(counters.increment(prefix + "hits"))
     assert proxy.requests.count(b"hits") == 1
+    assert await done(db.outcome(raised.value)) is None
 
 
 async def test_a_dead_or_silent_router_is_left(

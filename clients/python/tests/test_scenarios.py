@@ -37,6 +37,10 @@ def is_whole(pages: list[fulcrum.Batch[Any]]) -> bool:
     return all(receipt.whole for page in pages for receipt in page.receipts)
 
 
+def expiry_of(result: Any) -> Step:
+    return {"expires": bool(result.expires_at_ms), "expires_at_ms": result.expires_at_ms}
+
+
 def event_text(change: Any) -> str:
     ttl = f"for {change.expires_at_ms - change.time_ms} ms" if change.kind == "put" and change.expires_at_ms else ""
     return f"{change.kind} {change.key.decode()} {change.value.decode()} {ttl}".strip()
@@ -44,7 +48,7 @@ def event_text(change: Any) -> str:
 
 def options_of(step: Step) -> dict[str, Any]:
     names = ("prefix", "start", "end", "after", "limit", "reverse", "keys_only", "blind", "at_least", "by", "accept")
-    options = {name: step[name] for name in (*names, "keep_expiry", "allow_torn") if name in step}
+    options = {name: step[name] for name in (*names, "at_most", "keep_expiry", "allow_torn") if name in step}
     if "ttl_ms" in step:
         options["ttl"] = step["ttl_ms"] / 1000
     if "within_ms" in step:
@@ -94,7 +98,7 @@ class Scenario:
         try:
             return await self.call(step, db, keyspace)
         except fulcrum.ConditionFailedError as error:
-            return {"applied": False, "lock_lost": False, "version": error.current_version}
+            return {"applied": False, "lock_lost": False, "version": error.current_version, **expiry_of(error)}
         except fulcrum.LeaseLostError as error:
             return {"applied": not error.nothing_applied, "lock_lost": True}
         except fulcrum.FulcrumError as error:
@@ -104,8 +108,11 @@ class Scenario:
         if step["do"] == "fence":
             t.fence(self.named[step["name"]])
             return {}
-        arguments = [step[name] for name in ("key", "value") if name in step]
         options = options_of(step)
+        if step["do"] == "append":
+            t.append(keyspace, value=step["value"], **options)
+            return {}
+        arguments = [step[name] for name in ("key", "value") if name in step]
         if must := {name: options.pop(name) for name in list(options) if name.startswith("if_")}:
             t.require(keyspace, step["key"], **must)
         result = await done(getattr(t, step["do"])(keyspace, *arguments, **options))
@@ -155,6 +162,20 @@ class Scenario:
             case "events":
                 changes = [await done(self.named[step["name"]].poll(30)) for _ in range(step["count"])]
                 return {"events": list(map(event_text, changes))}
+            case "append":
+                appended = await done(keyspace.append(value=step["value"], **options_of(step)))
+                return {"key": appended.key.decode(), "version": appended.version}
+            case "append_many":
+                keys = await done(keyspace.append_many(values=step["values"], **options_of(step)))
+                return {"keys": [key.decode() for key in keys]}
+            case "follow":
+                self.named[step["name"]] = keyspace.follow(**options_of(step))
+                return {}
+            case "rows":
+                advance: Any = next if self.flavour == "sync" else anext
+                return self.describe(
+                    step, [await done(advance(self.named[step["name"]])) for _ in range(step["count"])]
+                )
         arguments = [step[name] for name in ("key", "value", "keys", "values") if name in step]
         if "snapshot" in step:
             read = getattr(self.named[step["snapshot"]], step["do"])
@@ -169,8 +190,7 @@ class Scenario:
         match step["do"]:
             case "get" if result:
                 asked = result.receipt.message.asked.bounded_ms or result.receipt.asked
-                found = {"value": text(result), "version": result.version, "expires": bool(result.expires_at_ms)}
-                found["expires_at_ms"] = result.expires_at_ms
+                found = {"value": text(result), "version": result.version, **expiry_of(result)}
                 return {**found, "mode": result.receipt.mode, "asked": asked, "lowered": result.receipt.lowered}
             case "get":
                 return {"value": None}
@@ -178,10 +198,10 @@ class Scenario:
                 copies = len(result.receipt.acknowledged_by)
                 return {**vars(result), "applied": True, "mode": result.receipt.mode, "copies": copies}
             case "increment":
-                return {"applied": True, "counter": result}
+                return {"applied": True, "counter": result, **expiry_of(result)}
             case "get_many":
                 return {"values": [text(row) for row in result], "whole": is_whole([result])}
-            case "scan":
+            case "scan" | "rows":
                 return {"keys": [row.key.decode() for row in result], "values": [text(row) for row in result]}
             case "touch":
                 return {"exists": result}
@@ -208,6 +228,7 @@ class Scenario:
             if t.attempt == 1:
                 with fulcrum.outside_transaction():
                     await self.run(step.get("meanwhile", []))
-            return {"applied": True, "attempts": t.attempt}
+            return {"applied": True, "attempts": t.attempt, "appended_keys": t.appended_keys}
 
-        return dict(await transact(db, attempt))
+        result = dict(await transact(db, attempt))
+        return result | {"appended_keys": [key.decode() for key in result["appended_keys"]]}

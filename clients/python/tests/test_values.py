@@ -8,6 +8,7 @@ import inspect
 import itertools
 import json
 import math
+import uuid
 from pathlib import Path
 from typing import Any, assert_type
 
@@ -35,6 +36,7 @@ ALICE = User(Name="alice")
 def part(written: dict[str, Any]) -> Any:
     ((kind, value),) = written.items()
     readers: Any = {"bytes": bytes.fromhex, "text": str, "int": int, "partition": lambda one: partition(part(one))}
+    readers |= {"float": fulcrum.Float, "bool": bool, "uuid": uuid.UUID, "time": datetime.datetime.fromisoformat}
     return readers[kind](value)
 
 
@@ -59,9 +61,46 @@ def test_tuple_keys_match_the_shared_vectors() -> None:
     keys = [tuple(map(part, vector["parts"])) for vector in VECTORS["ascending"]]
     encoded = [fulcrum.encode_key(key) for key in keys]
     assert [key.hex() for key in encoded] == [vector["hex"] for vector in VECTORS["ascending"]]
-    assert encoded == sorted(encoded) and [fulcrum.decode_key(key) for key in encoded] == keys
+    assert encoded == sorted(encoded) and repr([fulcrum.decode_key(key) for key in encoded]) == repr(keys)
     for other in VECTORS["not_tuples"]:
         pytest.raises(InvalidError, fulcrum.decode_key, bytes.fromhex(other))
+
+
+def test_equal_values_give_one_key() -> None:
+    times = map(datetime.datetime.fromisoformat, ("2027-01-01T01:00+02:00", "2026-12-31T23:00Z"))
+    for first, second in (fulcrum.Float(-0.0), fulcrum.Float(0)), times:
+        assert fulcrum.encode_key((first,)) == fulcrum.encode_key((second,))
+
+
+async def test_a_timedelta_counts_as_its_seconds(connect: Any, shared: fulcrum.Keyspace, prefix: str) -> None:
+    minute = datetime.timedelta(minutes=1)
+    db = await connect(timeout=minute)
+    keys = db.keyspace(shared.name)
+    await done(keys.put(prefix + "seconds", "", ttl=86_460))
+    await done(keys.put(prefix + "timedelta", "", ttl=minute, timeout=minute))
+    assert await done(keys.touch(prefix + "timedelta", datetime.timedelta(days=1) + minute))
+    first, second = (row.expires_at_ms or 0 for row in shared.scan(prefix))
+    assert abs(second - first) < 30_000
+
+    await done(keys.get(prefix, max_stale=minute, accept=[2 * minute], within=minute))
+    with shared.lock(prefix, ttl=minute, timeout=minute) as lock, shared.watch(prefix + "none") as watch:
+        assert not lock.wait_lost(-minute) and watch.poll(minute / 60_000) is None
+    with shared.mirror(prefix, max_stale=minute, if_unreachable=2 * minute, timeout=minute) as mirror:
+        assert mirror.get(prefix + "seconds", timeout=minute)
+
+
+async def test_each_key_of_a_batch_has_its_own_condition(connect: Any, shared: fulcrum.Keyspace, prefix: str) -> None:
+    keys = (await connect()).keyspace(shared.name)
+    a, b, c, d = ((prefix, name) for name in "abcd")
+    old, other = await done(keys.put_many({a: "old", b: "old"}))
+    conditions = {c: {"if_absent": True}, b: {"if_absent": True}, a: {"if_version": old}}
+    with pytest.raises(fulcrum.BatchError) as raised:
+        await done(keys.put_many(dict.fromkeys((a, b, c, d), "new"), conditions=conditions))
+
+    ((key, error),) = raised.value.errors.items()
+    assert isinstance(error, fulcrum.ConditionFailedError) and not raised.value.nothing_applied
+    assert (key, error.current_version) == (fulcrum.encode_key(b), other)
+    assert [row.value for row in shared.scan((prefix,))] == [b"new", b"old", b"new", b"new"]
 
 
 def rewrite(codec: Any, stored: str) -> str | None:
@@ -315,7 +354,14 @@ async def test_wrong_arguments_are_rejected_before_anything_is_sent(connect: Any
         (TypeError, "tuple", lambda: k.get(["user", 7])),
         (TypeError, "tuple", lambda: k.get(7)),
         (TypeError, "float", lambda: k.get(("user", 7.0))),
-        (TypeError, "bool", lambda: k.get(("user", True))),
+        (TypeError, "fulcrum.Float", lambda: k.get(("score", 9.5))),
+        (InvalidError, "NaN", lambda: k.get((fulcrum.Float(math.nan),))),
+        (InvalidError, "no zone", lambda: k.get((datetime.datetime.fromisoformat("2027-01-31"),))),
+        (InvalidError, "years", lambda: k.get((datetime.datetime.fromisoformat("0001-01-01T00:00+01:00"),))),
+        (TypeError, "conditions", lambda: k.put_many({"a": ""}, conditions=None)),
+        (TypeError, "if_version", lambda: k.put_many({"a": ""}, conditions={"a": {"version": 1}})),
+        (InvalidError, "does not write", lambda: k.put_many({"a": ""}, conditions={"b": {"if_absent": True}})),
+        (InvalidError, "two forms", lambda: k.put_many({"a": "", b"a": ""}, conditions={"a": {"if_absent": True}})),
         (TypeError, "NoneType", lambda: k.get(("user", partition(None)))),  # type: ignore[arg-type]
         (InvalidError, "64-bit", lambda: k.get((2**63,))),
         (InvalidError, "several partition", lambda: k.get((partition(1), partition(2)))),
@@ -328,7 +374,8 @@ async def test_wrong_arguments_are_rejected_before_anything_is_sent(connect: Any
         (TypeError, "True or False", lambda: k.put("a", "", if_absent=None)),
         (TypeError, "if_version", lambda: k.put("a", "", if_version=None)),
         (TypeError, "context", lambda: k.put("a", "", context=None)),
-        (TypeError, "seconds", lambda: k.put("a", "", ttl=datetime.timedelta(1))),
+        (TypeError, "seconds", lambda: k.put("a", "", ttl="60")),
+        (InvalidError, "ttl", lambda: k.put("a", "", ttl=datetime.timedelta(0))),
         (InvalidError, "ttl", lambda: k.put("a", "", ttl=0)),
         (InvalidError, "ttl", lambda: k.put("a", "", ttl=math.inf)),
         (TypeError, "ttl", lambda: k.touch("a", None)),

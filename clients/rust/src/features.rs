@@ -2,9 +2,11 @@
 
 pub(crate) mod admin;
 pub(crate) mod backup;
+pub(crate) mod feed;
 pub(crate) mod held_locks;
 pub(crate) mod lease;
 pub(crate) mod lock;
+pub(crate) mod mirror;
 pub(crate) mod snapshot;
 pub(crate) mod transaction;
 pub(crate) mod typed;

@@ -7,6 +7,7 @@
 //! - A [`Session`] remembers what the client has seen, so that no replica returns older data.
 //! - A [`Pipeline`] carries many small requests on one stream.
 //! - A [`Watch`] streams changes.
+//! - A [`Mirror`] serves reads of a prefix from memory, with a proven age.
 //! - [`Keyspace::update`] reads, merges and writes a key. It resolves the siblings of a leaderless keyspace.
 //! - [`Client::transaction`] reads and writes many keys atomically.
 //! - [`Keyspace::lock`] and [`Keyspace::campaign`] return a [`Lock`]. A [`Lease`] keeps any keys alive.
@@ -38,7 +39,7 @@
 //! Gets, puts and deletes that wait at the same time share messages on one stream. Clients with equal settings on the
 //! same tokio runtime also share their connections.
 //!
-//! The client does not cache values. It remembers up to 16 MiB of causal contexts for each leaderless keyspace.
+//! Only a mirror keeps values. The client remembers up to 16 MiB of causal contexts for each leaderless keyspace.
 
 #![warn(clippy::missing_errors_doc)]
 
@@ -63,7 +64,7 @@ mod handles;
 // 5. Gets, writes, scans and pipelines.
 mod requests;
 
-// 6. Transactions, locks, watches, typed values and the calls for operators.
+// 6. Transactions, locks, watches, mirrors, typed values and the calls for operators.
 mod features;
 
 pub use connection::config::{Config, Tls};
@@ -73,14 +74,17 @@ pub use features::backup::{Cut, CutGroup, CutPages};
 pub use features::held_locks::HeldLock;
 pub use features::lease::Lease;
 pub use features::lock::{Lock, LockRequest};
+pub use features::mirror::{Mirror, MirrorScan, OpenMirror};
 pub use features::snapshot::{Snapshot, SnapshotKeyspace};
 pub use features::transaction::{
     Commit, ConditionFailed, Increment, PhaseTimes, Put, Transaction, TransactionLookUp, TransactionResult,
     TransactionScan, TransactionSnapshot, Transactions, TypedTransaction,
 };
-pub use features::typed::{Entry, Typed, TypedEvent, TypedEvents, TypedKeyspace, TypedPage, TypedSnapshotKeyspace};
+pub use features::typed::{
+    Entry, Typed, TypedEvent, TypedEvents, TypedKeyspace, TypedMirror, TypedPage, TypedSnapshotKeyspace,
+};
 pub use features::watch::{Watch, WatchEvent, WatchEvents, WatchProgress};
-pub use fulcrum_keys::{IntoBytes, InvalidTuple, KeyPart, Part, Partition, TupleKey};
+pub use fulcrum_keys::{Float, IntoBytes, InvalidTuple, KeyPart, Part, Partition, Timestamp, TupleKey, Uuid};
 pub use handles::client::Client;
 pub use handles::keyspace::Keyspace;
 pub use requests::batch_write::BatchWrite;
@@ -89,6 +93,7 @@ pub use requests::get::{BatchGet, BatchGetSiblings, Get, GetSiblings};
 pub use requests::outside::outside_transaction;
 pub use requests::pipeline::{PendingResponse, Pipeline};
 pub use requests::scan::{Page, Range, Row, Scan};
+pub use requests::write::append::{Append, Appended};
 pub use requests::write::{ConditionalWrite, Write};
 pub use values::answer::{
     BatchGetResult, BatchSiblingsResult, ConditionalWriteResult, GetResult, Outcome, WriteResult,

@@ -123,6 +123,24 @@ const _: () = {
     assert!(reopened_at < ms(WATCH_STALL_TIMEOUT), "a watch must have time to replace a silent stream");
 };
 
+// Mirrors.
+
+/// The least `max_stale`.
+pub(crate) const MIRROR_STALE_MIN: Duration = Duration::from_secs(1);
+/// The time limit of a call for changes. A router holds it for up to 750 ms.
+pub(crate) const MIRROR_CALL_DEADLINE: Duration = Duration::from_secs(3);
+/// The longest pause after the first failed call.
+pub(crate) const MIRROR_FIRST_PAUSE: Duration = Duration::from_millis(200);
+/// The longest pause between two calls.
+pub(crate) const MIRROR_LONGEST_PAUSE: Duration = Duration::from_secs(2);
+/// The time limit of a read at a router, if an older copy may answer instead.
+pub(crate) const LOWERED_READ_DEADLINE: Duration = Duration::from_secs(1);
+
+const _: () = {
+    assert!(ms(MIRROR_FIRST_PAUSE) < ms(MIRROR_LONGEST_PAUSE), "pauses must grow");
+    assert!(2 * ms(PING_INTERVAL) < ms(MIRROR_CALL_DEADLINE), "a call must outlast a silent router");
+};
+
 /// Converts a time to a number, because constants cannot compare values of `Duration`.
 const fn ms(time: Duration) -> u128 {
     time.as_millis()

@@ -87,7 +87,7 @@ function unknownOption(call: string, name: string, checks: object): TypeError {
 export const NO_OPTIONS = Object.freeze({});
 
 /** Without these options, a call selects all keys or has no condition. A missing variable must not have that effect. */
-const RESTRICTIONS = ['key', 'prefix', 'if'];
+const RESTRICTIONS = ['key', 'prefix', 'if', 'conditions'];
 
 /**
  * An option that is undefined counts as absent, unless it restricts the call. Returns a copy, which a call must use
@@ -105,7 +105,8 @@ export function checkOptions<Options>(call: string, options: Options, checks: No
     if (!Object.hasOwn(checks, name)) throw unknownOption(call, name, checks);
     if (value !== undefined) checks[name as keyof Options](value, name);
     else if (RESTRICTIONS.includes(name)) {
-      throw new TypeError(`the ${name === 'if' ? 'condition' : name} of ${call} is undefined; pass one, or omit it`);
+      const what = name === 'if' || name === 'conditions' ? 'condition' : name;
+      throw new TypeError(`the ${what} of ${call} is undefined; pass one, or omit it`);
     }
     copy[name] = name === 'level' || name === 'accept' ? structuredClone(value) : value;
   }

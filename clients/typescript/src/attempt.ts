@@ -2,8 +2,8 @@
 
 import { type CallOptions, type Core, Retries } from './core.js';
 import { Deadline, now } from './deadline.js';
-import { LeaseLostError, reasonOf, TransactionAbortedError, UnknownOutcomeError } from './errors.js';
-import { copyKey, showKey, toBinary } from './keys.js';
+import { LeaseLostError, mayBeApplied, reasonOf, TransactionAbortedError, UnknownOutcomeError } from './errors.js';
+import { copyKey, encodeKey, showKey, toBinary } from './keys.js';
 import type { Reader } from './reader.js';
 import type { Requests } from './requests.js';
 import type { RangeScan, Span } from './scanned.js';
@@ -37,6 +37,16 @@ export function beforeLookUp({ leftMs, signal }: Deadline): Deadline {
   return new Deadline(leftMs - Math.min(leftMs / 4, LOOK_UP_MAX_MS), signal);
 }
 
+/** A lookup has only the number of the first append. Each further one has the next. */
+function appendedKeysOf({ writes }: v1.ICommitRequest, parts: v1.TransactionOutcomeResponse.Part[]): Buffer[] {
+  const first = parts.find(({ firstAppended }) => firstAppended !== null)?.firstAppended;
+  if (first == null) return [];
+  const appends = writes!.filter(({ write }) => write!.append);
+  return appends.map(({ write }, index) =>
+    Buffer.concat([write!.key!, encodeKey([wire.bigintOf(first) + BigInt(index)])]),
+  );
+}
+
 export class Attempt {
   private readonly begunAt = now();
   /** The keyspaces whose sessions receive the receipts. */
@@ -47,6 +57,7 @@ export class Attempt {
   failure?: unknown;
   /** The result of a commit on one group. */
   result?: { version?: v1.Value['version']; receipt?: v1.Receipt };
+  appendedKeys: Buffer[] = [];
 
   constructor(
     readonly core: Core,
@@ -91,15 +102,28 @@ export class Attempt {
     history.keyspace ??= (commit.writes?.[0] ?? commit.conditions?.[0] ?? commit.fences?.[0])?.keyspace;
     const mayRepeat = commit.writes?.length ? () => true : undefined;
     const retries = new Retries(this.limits.deadline, { mayRepeat }, history);
-    const answer = await this.core.call(
-      (router, sent) => router.transactions.send({ commit }, retries.deadline, sent),
-      retries,
-    );
+    const answer = await this.core
+      .call((router, sent) => router.transactions.send({ commit }, retries.deadline, sent), retries)
+      .catch((error) => {
+        if (mayBeApplied(error)) this.noteWrites(commit);
+        throw error;
+      });
+    const { committed } = answer.commit!;
+    if (committed) this.noteWrites(commit, committed.appendedKeys.map(wire.bufferOf));
 
-    this.result = { version: answer.commit!.committed?.versions[0], receipt: answer.commit!.receipts[0] };
+    this.result = { version: committed?.versions[0], receipt: answer.commit!.receipts[0] };
     this.addToSessions(answer.commit!.receipts);
     for (const receipt of answer.commit!.receipts) this.limits.options.onReceipt?.(wire.receiptOf(receipt));
     return answer;
+  }
+
+  /** The appends are the first writes, so their keys have the same positions. */
+  private noteWrites({ writes }: v1.ICommitRequest, appendedKeys: Buffer[] = []): void {
+    this.appendedKeys = appendedKeys;
+    writes?.forEach(({ keyspace, write }, index) => {
+      const key = appendedKeys[index];
+      this.core.noteWrites(keyspace!, [key ? { key } : write!]);
+    });
   }
 
   /** A receipt does not name its keyspace. Routers ignore the positions of other keyspaces' groups. */
@@ -142,17 +166,20 @@ export class Attempt {
   }
 
   /** Returns if the transaction has committed although its commit has no response. */
-  private async settle({ id }: v1.ICommitRequest, home: v1.IKeyRef, cause: Error): Promise<undefined> {
+  private async settle(commit: v1.ICommitRequest, home: v1.IKeyRef, cause: Error): Promise<undefined> {
     // The home group aborts the transaction if it is still undecided.
     const lookUp = async (retries = new Retries(this.core.deadline())) => {
-      const request = { id, firstWritten: home, firstWrittenVerified: true, settle: true };
+      const request = { id: commit.id, firstWritten: home, firstWrittenVerified: true, settle: true };
       const { state, parts, receipt } = await this.core.unary(wire.rpc.transactionOutcome, request, retries);
       this.result = { version: parts[0]?.version, receipt };
       for (const { session } of this.keyspaces) {
         for (const { group } of parts) session.unknownGroups.add(wire.numberOf(group));
       }
 
-      if (state === v1.TransactionOutcomeResponse.State.STATE_COMMITTED) return true;
+      if (state === v1.TransactionOutcomeResponse.State.STATE_COMMITTED) {
+        this.noteWrites(commit, appendedKeysOf(commit, parts));
+        return true;
+      }
       if (state === v1.TransactionOutcomeResponse.State.STATE_ABORTED) return false;
       return undefined;
     };

@@ -5,6 +5,7 @@ import { type Checks, checkOptions, NO_OPTIONS } from './arguments.js';
 import { type CallOptions, Core, Retries } from './core.js';
 import { Credentials, type SecurityOptions, type TlsOptions, variable } from './credentials.js';
 import type { Deadline } from './deadline.js';
+import { mayBeApplied } from './errors.js';
 import { Keyspace } from './keyspace.js';
 import { Requests } from './requests.js';
 import { Router, Routers } from './routers.js';
@@ -173,7 +174,11 @@ export class Client implements AsyncDisposable {
     nonEmpty(name, 'the name of a keyspace');
     checkOptions('dropKeyspace', options, check.CALL);
     const retries = new Retries(this.core.deadline(options), { mayRepeat: () => false });
-    await this.core.unary(rpc.dropKeyspace, { name }, retries);
+    await this.core.unary(rpc.dropKeyspace, { name }, retries).catch((error) => {
+      if (mayBeApplied(error)) this.core.noteRangeWrite(name);
+      throw error;
+    });
+    this.core.noteRangeWrite(name);
   }
 
   /**
@@ -221,8 +226,8 @@ export class Client implements AsyncDisposable {
   }
 
   /**
-   * Releases the client's leases, locks and snapshots, and closes its connections. Unfinished calls and watches fail.
-   * It throws nothing.
+   * Releases the client's leases, locks and snapshots, and closes its mirrors and connections. Unfinished calls and
+   * watches fail. It throws nothing.
    */
   close(): Promise<void> {
     return this.core.close();

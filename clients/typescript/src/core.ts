@@ -4,7 +4,10 @@ import type { ClientId } from './client-id.js';
 import { backoffMs, Deadline } from './deadline.js';
 import * as errors from './errors.js';
 import { type History, stateAfter, stateAfterBatch } from './history.js';
+import { toBinary } from './keys.js';
+import type { MirrorCopy } from './mirror-copy.js';
 import { type Router, type Routers, TIMEOUT_MARGIN_MS } from './routers.js';
+import { afterPrefix, type Span } from './scanned.js';
 import type { Session } from './session.js';
 import { hasCode, type Method, notSent, numberOf, type Receipt, retired, rpc, type v1 } from './wire.js';
 
@@ -157,16 +160,37 @@ class SharedRequest<T> {
 export class Core {
   /** The leases that may have keys, and those of snapshots. */
   readonly leases = new Set<{ release(): Promise<unknown> }>();
+  readonly mirrors = new Set<MirrorCopy>();
   private readonly renewId = this.shared((retries) => this.takeClientId(retries));
   private isClosed = false;
 
   constructor(
     private readonly routers: Routers,
-    private readonly timeoutMs: number,
+    readonly timeoutMs: number,
   ) {}
 
   deadline(options?: CallOptions): Deadline {
     return new Deadline(options?.timeoutMs ?? this.timeoutMs, options?.signal);
+  }
+
+  /**
+   * Tells the mirrors about writes. Call it when a request has ended, and before the caller continues. Omit the writes
+   * that certainly were not applied, or their keys would fail during an outage. A renewal never reaches a mirror.
+   * An append stands for its whole prefix, so pass its key instead if that is known.
+   */
+  noteWrites(keyspace: string, writes: v1.IWrite[]): void {
+    for (const mirror of this.mirrors) {
+      if (mirror.settings.keyspace !== keyspace) continue;
+      for (const { key, renew, append } of writes) {
+        if (append) mirror.noteRangeWrite([toBinary(key!), afterPrefix(toBinary(key!))]);
+        else if (!renew) mirror.noteWrite(key!);
+      }
+    }
+  }
+
+  /** Like `noteWrites`, for a range or the whole keyspace. */
+  noteRangeWrite(keyspace: string, span?: Span): void {
+    for (const mirror of this.mirrors) if (mirror.settings.keyspace === keyspace) mirror.noteRangeWrite(span);
   }
 
   /** Returns a function whose concurrent calls share one request. A call with a short deadline does not end it. */
@@ -282,6 +306,7 @@ export class Core {
   }
 
   async close(): Promise<void> {
+    for (const mirror of this.mirrors) mirror.close();
     await Promise.all([...this.leases].map((lease) => lease.release()));
     this.isClosed = true;
     this.routers.close();

@@ -45,8 +45,8 @@ export class Deadline {
   }
 
   /** A deadline whose waits do not keep the process alive. */
-  static inBackground(timeoutMs: number): Deadline {
-    const deadline = new Deadline(timeoutMs);
+  static inBackground(timeoutMs: number, signal?: AbortSignal): Deadline {
+    const deadline = new Deadline(timeoutMs, signal);
     deadline.keepsAlive = false;
     return deadline;
   }
@@ -90,6 +90,7 @@ export class Deadline {
   /** Waits for `ms`, or until the deadline. */
   async sleep(ms: number): Promise<void> {
     const wakeUp = new Deadline(Math.min(ms, this.leftMs), this.signal);
+    wakeUp.keepsAlive = this.keepsAlive;
     const never = new Promise(() => {});
     await wakeUp.race(never).catch(() => {});
   }

@@ -32,6 +32,9 @@ export class FulcrumError extends Error {
 /** What has failed, without the message's statement on the outcome and its advice. */
 export const reasonOf = (error: Error): string => error.message.split('; ')[0]!;
 
+/** Whether a request may have changed data although it has failed with this error. */
+export const mayBeApplied = (error: unknown): boolean => !(error instanceof FulcrumError && error.nothingApplied);
+
 /** The request was rejected, and would fail again, except after `NOT_WHOLE`. `code` gives the reason. */
 export class InvalidError extends FulcrumError {}
 
@@ -51,13 +54,17 @@ export class AbortError extends FulcrumError {
   }
 }
 
-/** A condition or a lower bound did not hold. */
+/** A condition or a bound did not hold. */
 export class ConditionFailedError extends FulcrumError {
-  /** `currentVersion` is undefined if the key had no value. */
+  /**
+   * `currentVersion` is undefined if the key had no value. `expiresAtMs` is the expiry of the counter whose bound has
+   * refused a plain increment, in milliseconds since the Unix epoch. It is 0 for no expiry, and for other failures.
+   */
   constructor(
     readonly keyspace: string,
     readonly key: Buffer,
     readonly currentVersion?: bigint,
+    readonly expiresAtMs = 0,
   ) {
     super('CONDITION_FAILED', `the condition on ${showKey(key)} in '${keyspace}' does not hold; nothing was written`);
   }
@@ -76,7 +83,11 @@ export class DecodeError extends FulcrumError {
 /** The write or the commit may have been applied. */
 export class UnknownOutcomeError extends FulcrumError {
   override readonly nothingApplied = false;
-  /** Asks whether a transaction has committed, and aborts it if it is undecided. Undefined means still unknown. */
+  /**
+   * Asks whether the transaction or the write was applied. Undefined means still unknown. The lookup aborts an undecided
+   * transaction, but a write that has not arrived can still be applied. Batches, range deletes, locks and leaderless
+   * writes have no lookup, and also give undefined.
+   */
   lookUp: () => Promise<boolean | undefined> = async () => undefined;
 
   constructor(message: string, options?: ErrorOptions) {
@@ -95,7 +106,7 @@ export class LeaseLostError extends FulcrumError {
   }
 }
 
-/** Some writes of a batch failed. `errors` has one item per write, which is undefined if the write was applied. */
+/** Some writes or conditions of a batch failed. `errors` has one item per write: undefined if it was applied. */
 export class BatchError extends FulcrumError {
   override readonly nothingApplied: boolean;
 

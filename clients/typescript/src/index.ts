@@ -29,23 +29,31 @@ export {
   type Bytes,
   decodeKey,
   encodeKey,
+  type Float,
+  float,
   type Key,
   type KeyPart,
   type Partition,
   partition,
   type Tuple,
+  type Uuid,
+  uuid,
 } from './keys.js';
-export { DELETE_KEY, type Keyspace, type Merge, type Siblings } from './keyspace.js';
+export { type Counter, DELETE_KEY, type Keyspace, type Merge, type Siblings } from './keyspace.js';
 export type { Lease, LeaseOptions, Lock, LockOptions } from './lease.js';
+export type { Mirror, MirrorOptions } from './mirror.js';
 export type {
+  AppendOptions,
   BatchOptions,
   Condition,
   Deleted,
   DeleteOptions,
   DeleteRangeOptions,
   ExpiryOptions,
+  FollowOptions,
   IncrementOptions,
   KeyRange,
+  PutManyOptions,
   PutOptions,
   ReadOptions,
   ReadRange,
@@ -67,5 +75,5 @@ export {
   text,
   type Written,
 } from './values.js';
-export type * from './watch.js';
+export type { ChangeOrigin, Watch, WatchEvent, WatchOptions } from './watch.js';
 export type { Level, Mode, Receipt } from './wire.js';

@@ -5,13 +5,15 @@ import { checkOptions, NO_OPTIONS } from './arguments.js';
 import { type CallOptions, Retries } from './core.js';
 import { backoffMs, Deadline, now } from './deadline.js';
 import * as errors from './errors.js';
-import { copyKey, type Key, showKey } from './keys.js';
+import { copyKey, type Key, showKey, toBinary } from './keys.js';
 import { LEASE, Lease, type LeaseOptions, LOCK, type Lock, type LockOptions, tryOnce } from './lease.js';
+import { Mirror, type MirrorOptions } from './mirror.js';
 import { acquireUnlessNested, runUnder } from './nested-locks.js';
 import * as option from './options.js';
 import type { Deleted, DeleteOptions, DeleteRangeOptions, IncrementOptions, KeyRange } from './options.js';
 import type { BatchOptions, ExpiryOptions, PutOptions, ReadOptions, ScanOptions, WriteOptions } from './options.js';
 import { type Coverage, covering } from './read-set.js';
+import { ReadSnapshot } from './read-snapshot.js';
 import { type Found, QUORUM_READ, type Requests, type Write } from './requests.js';
 import { rewriteInTransaction } from './rewrite.js';
 import { spanOf } from './scanned.js';
@@ -24,10 +26,11 @@ import {
   Entry,
   HeldLock,
   type Input,
+  NO_VALUES,
   Row,
   type Written,
 } from './values.js';
-import { Watch, type WatchOptions } from './watch.js';
+import { follow, Watch, type WatchOptions } from './watch.js';
 import * as wire from './wire.js';
 import { bufferOf, numberOf, type Receipt, type v1 } from './wire.js';
 
@@ -42,6 +45,13 @@ export interface Siblings<V = Buffer> {
   receipt: Receipt;
 }
 
+/** A counter after an increment. */
+export interface Counter {
+  value: bigint;
+  /** Milliseconds since the Unix epoch. 0 means never. */
+  expiresAtMs: number;
+}
+
 /** The function of `update` returns this to delete the key. */
 // A program can load the package twice, as an ES module and as CommonJS.
 export const DELETE_KEY: unique symbol = Symbol.for('fulcrum.DELETE_KEY');
@@ -51,9 +61,6 @@ export type Merge<V = Buffer> = (values: V[]) => Input<V> | typeof DELETE_KEY | 
 
 /** An update continues as a transaction after this many lost attempts of compare-and-set. */
 const COMPARE_AND_SET_ATTEMPTS = 2;
-
-/** The codec of a scan that reads no values. */
-const NO_VALUES: Codec<undefined> = { encode: () => '', decode: () => undefined };
 
 const entries = check.is(
   'an array or a Map of [key, value] pairs, such as Object.entries(values)',
@@ -173,7 +180,7 @@ export class Keyspace<V = Buffer> {
 
   /**
    * Adds to a counter and returns its new value. A counter is a signed 64-bit integer in decimal, and starts at 0.
-   * @throws {@link ConditionFailedError} below `atLeast`, and {@link UnknownOutcomeError} without a response.
+   * @throws {@link ConditionFailedError} beyond a bound, and {@link UnknownOutcomeError} without a response.
    * @throws {@link InvalidError} with the code `NOT_INCREMENTED` if the value is no counter, or would overflow.
    * @example const allowed = (await limits.increment(user, 1, { ttlMs: 60_000 })) <= 100;
    */
@@ -182,12 +189,74 @@ export class Keyspace<V = Buffer> {
     by: number | bigint = 1,
     options: IncrementOptions & CallOptions = NO_OPTIONS,
   ): Promise<bigint> {
+    return (await this.incrementWithExpiry(key, by, options)).value;
+  }
+
+  /**
+   * Like {@link increment}, but also returns the counter's expiry.
+   * @throws The errors of {@link increment}. A {@link ConditionFailedError} has the expiry too.
+   * @example const { value, expiresAtMs } = await limits.incrementWithExpiry(user, 1, { atMost: 100, ttlMs: 60_000 });
+   */
+  async incrementWithExpiry(
+    key: Key,
+    by: number | bigint = 1,
+    options: IncrementOptions & CallOptions = NO_OPTIONS,
+  ): Promise<Counter> {
     check.integer(by, 'the amount in increment(key, by, options)');
     options = checkOptions('increment', options, option.INCREMENT);
     checkOutsideTransaction();
-    const write = { key: copyKey(key), increment: option.incrementToWire(by, options.ttlMs, options.atLeast) };
+    const write = { key: copyKey(key), increment: option.incrementToWire(by, options) };
     const { outcome } = await this.requests.write(write, this.deadline(options), options);
-    return wire.bigintOf(outcome.incremented!.value);
+    const { value, expiresAtMs } = outcome.incremented!;
+    return { value: wire.bigintOf(value), expiresAtMs: numberOf(expiresAtMs) };
+  }
+
+  /**
+   * Stores a value under the prefix and one more integer part, which the group chooses. The result has that key. A
+   * reader that has seen an appended key never finds a new one before it.
+   * @throws {@link InvalidError} if the prefix lacks a whole partition key, or the keyspace is leaderless.
+   * @throws {@link UnknownOutcomeError} without a response.
+   * @example const { key } = await chat.append(['posts', partition(room)], 'hello');
+   */
+  async append(
+    prefix: Key,
+    value: Input<V>,
+    options: option.AppendOptions & CallOptions = NO_OPTIONS,
+  ): Promise<Written> {
+    options = checkOptions('append', options, option.WRITE);
+    checkOutsideTransaction();
+    const write = option.appendToWire(this.codec, prefix, value, options);
+    return (await this.requests.write(write, this.deadline(options), options)).written;
+  }
+
+  /**
+   * Appends any number of values in order, and returns their keys. It is not atomic.
+   * @throws {@link BatchError} with the errors of {@link append}. The call sends no further request after a failure.
+   */
+  async appendMany(
+    prefix: Key,
+    values: readonly Input<V>[],
+    options: option.AppendOptions & CallOptions = NO_OPTIONS,
+  ): Promise<Buffer[]> {
+    check.is('an array', Array.isArray)(values, 'the values of appendMany');
+    options = checkOptions('appendMany', options, option.WRITE);
+    checkOutsideTransaction();
+    const encoded = copyKey(prefix);
+    const writes = [...values].map((value) => option.appendToWire(this.codec, encoded, value, options));
+    return this.requests.appendMany(writes, this.deadline(options), options);
+  }
+
+  /**
+   * Yields the stored rows of a feed, and then each new one, without end. It omits deletes, and changes of earlier
+   * rows.
+   * @throws {@link InvalidError} if `after` lies outside the prefix, or at a key that is longer than those of its appends.
+   * @throws The errors of a {@link Watch} from the loop, except for `COMPACTED`.
+   * @example for await (const { key, value } of chat.follow(['posts', partition(room)], { after })) show(key, value);
+   */
+  follow(prefix: Key, options: option.FollowOptions = NO_OPTIONS): AsyncGenerator<Row<V>, void> {
+    const { after, ...limits } = checkOptions('follow', options, option.FOLLOW);
+    const range = option.rangeToWire({ prefix: copyKey(prefix), after });
+    return follow(this.requests, this.codec, { prefix: range.prefix, ...limits }, copyKey(after ?? ''));
   }
 
   /**
@@ -283,12 +352,13 @@ export class Keyspace<V = Buffer> {
   /**
    * Sets any number of keys, in as many requests as they need. It is not atomic. Without `ttlMs` or `keepExpiry`, the
    * values never expire.
-   * @throws {@link BatchError} if some writes fail, and {@link UnknownOutcomeError} without a response.
-   * @example await stock.putMany(Object.entries({ tea: 10, milk: 4 }));
+   * @throws {@link BatchError} if some writes fail or their conditions do not hold.
+   * @throws {@link UnknownOutcomeError} without a response.
+   * @example await stock.putMany(Object.entries({ tea: 10, milk: 4 }), { conditions: [['tea', 'absent']] });
    */
   async putMany(
     pairs: Iterable<readonly [Key, Input<V>]>,
-    options: ExpiryOptions & CallOptions = NO_OPTIONS,
+    options: option.PutManyOptions<V> = NO_OPTIONS,
   ): Promise<void> {
     entries(pairs, 'the first argument of putMany');
     options = checkOptions('putMany', options, option.PUT_MANY);
@@ -297,7 +367,27 @@ export class Keyspace<V = Buffer> {
       pair(each, 'each item of putMany');
       return { key: copyKey(each[0]), put: this.putToWire(each[1], options) };
     });
+    if (options.conditions !== undefined) this.attachConditions(writes, options.conditions);
     await this.requests.writeMany(writes, this.deadline(options), options);
+  }
+
+  /** A misspelled key must not leave a write unconditional. */
+  private attachConditions(writes: Write[], conditions: Iterable<readonly [Key, option.Condition<V>]>): void {
+    entries(conditions, 'conditions');
+    const byKey = new Map(writes.map((write) => [toBinary(write.key), write]));
+    if (byKey.size < writes.length)
+      throw wire.invalid('a batch with conditions has a key twice; nothing was sent; list each key once');
+
+    for (const each of conditions) {
+      pair(each, 'each item of conditions');
+      const key = copyKey(each[0]);
+      const write = byKey.get(toBinary(key));
+      if (!write || write.condition) {
+        const advice = 'nothing was sent; give each key of the batch at most one condition';
+        throw wire.invalid(`the batch has no write of ${showKey(key)} for a condition; ${advice}`);
+      }
+      write.condition = option.conditionToWire(this.codec, each[1]);
+    }
   }
 
   /**
@@ -351,7 +441,8 @@ export class Keyspace<V = Buffer> {
 
   /**
    * Deletes the keys of a range page by page, not atomically. `timeoutMs` applies to each page. The counts lack a page
-   * whose response was lost.
+   * whose response was lost. Except in leaderless keyspaces, it spares what is written after its first page. A repeated
+   * call does not.
    * @throws {@link InvalidError} if a bound is empty, undefined or outside the prefix, or without a bound or `all`.
    * @throws {@link UnknownOutcomeError} if some keys may remain. Repeat the call then.
    */
@@ -363,15 +454,18 @@ export class Keyspace<V = Buffer> {
     const range = option.rangeToWire(options);
     const request: v1.IDeleteRangeRequest = { keyspace: this.name, ...range, all: options.all, session };
     const total = { deleted: 0, skipped: 0 };
+    const noteWrite = () => this.requests.core.noteRangeWrite(this.name, spanOf(range));
 
     try {
       for await (const page of this.requests.pages(wire.rpc.deleteRange, request, options)) {
+        noteWrite();
         total.deleted += numberOf(page.deleted);
         total.skipped += numberOf(page.skipped);
         options.onProgress?.({ ...total });
       }
       return total;
     } catch (cause) {
+      if (errors.mayBeApplied(cause)) noteWrite();
       if (!(cause instanceof errors.FulcrumError)) throw cause;
       // A page that counts 0 keys can be the retry of one whose response was lost.
       if (!request.resumeToken && cause instanceof errors.InvalidError) throw cause;
@@ -401,6 +495,16 @@ export class Keyspace<V = Buffer> {
    */
   watch<Progress extends boolean = false>(options: WatchOptions<Progress> = NO_OPTIONS): Watch<V, Progress> {
     return new Watch(this.requests, this.codec, options);
+  }
+
+  /**
+   * Loads a prefix into memory, and keeps it up to date. Not in leaderless keyspaces. `timeoutMs` applies to each part
+   * of the load, and `signal` cancels only the load.
+   * @throws {@link InvalidError} if an age is outside its limits, or if the prefix has more than `maxBytes`.
+   * @example const flags = await shop.mirror({ prefix: ['flag'], maxStaleMs: 2000, ifUnreachableMs: 300_000 });
+   */
+  mirror(options: MirrorOptions): Promise<Mirror<V>> {
+    return Mirror.open(this, options);
   }
 
   /**
@@ -535,15 +639,21 @@ export class Keyspace<V = Buffer> {
   }
 
   private async *rows<W>(codec: Codec<W>, options: ScanOptions): AsyncGenerator<Row<W>, void> {
-    for await (const { rows } of this.pages(options, { countOnly: false })) {
+    const snapshot = new ReadSnapshot(this.requests.core);
+    for await (const { rows } of this.pages(options, { countOnly: false }, snapshot)) {
       for (const { key, value, siblings } of rows) {
+        snapshot.keep();
         this.requests.session.takeContext(key);
         for (const each of value ? [value] : siblings) yield new Row(codec, bufferOf(key), each);
       }
     }
   }
 
-  private pages(options: ScanOptions, { countOnly }: { countOnly: boolean }): AsyncIterable<v1.ScanPage> | [] {
+  private pages(
+    options: ScanOptions,
+    { countOnly }: { countOnly: boolean },
+    snapshot = new ReadSnapshot(this.requests.core),
+  ): AsyncIterable<v1.ScanPage> | [] {
     const { reverse, keysOnly, limit } = options;
     const request = {
       keyspace: this.name,
@@ -554,7 +664,7 @@ export class Keyspace<V = Buffer> {
       options: this.requests.readOptions(options),
       ...option.rangeToWire(options),
     };
-    return limit === 0 ? [] : this.requests.scan(request, options);
+    return limit === 0 ? [] : this.requests.scan(request, options, snapshot);
   }
 
   private deadline(options: CallOptions) {

@@ -4,6 +4,7 @@ import * as check from './arguments.js';
 import type { CallOptions } from './core.js';
 import { copyKey, type Key, showKey } from './keys.js';
 import { type Codec, encodeValue, type Input, KeyVersion } from './values.js';
+import type { WatchOptions } from './watch.js';
 import { invalid, type Level, toLong, type v1 } from './wire.js';
 
 /** Options of reads. */
@@ -59,11 +60,28 @@ export interface ExpiryOptions {
 
 export interface PutOptions<V = Buffer> extends DeleteOptions<V>, ExpiryOptions {}
 
+export interface PutManyOptions<V = Buffer> extends ExpiryOptions, CallOptions {
+  /** Gives some or all keys a condition of their own. One that does not hold fails only its write. */
+  conditions?: Iterable<readonly [Key, Condition<V>]>;
+}
+
 export interface IncrementOptions {
   /** Time to live in milliseconds, if the increment creates the key. */
   ttlMs?: number;
   /** Throws a `ConditionFailedError` instead of writing if the result would be lower. */
   atLeast?: number | bigint;
+  /** Throws a `ConditionFailedError` instead of writing if the result would be higher. */
+  atMost?: number | bigint;
+}
+
+export interface AppendOptions {
+  /** Time to live in milliseconds. Default: the value never expires. */
+  ttlMs?: number;
+}
+
+export interface FollowOptions extends Pick<WatchOptions, 'timeoutMs' | 'signal'> {
+  /** Starts after this key. Null is the start of the feed. */
+  after?: Key | null;
 }
 
 /**
@@ -113,9 +131,10 @@ export const WRITE = { ttlMs: duration, ...CALL };
 export const DELETE = { if: converted, context, blind: flag, ...CALL };
 export const EXPIRY = { ttlMs: duration, keepExpiry: flag };
 export const PUT = { ...EXPIRY, ...DELETE };
-export const PUT_MANY = { ...EXPIRY, ...CALL };
-export const BUFFERED_INCREMENT = { ttlMs: duration, atLeast: check.integer };
+export const PUT_MANY = { ...EXPIRY, conditions: converted, ...CALL };
+export const BUFFERED_INCREMENT = { ttlMs: duration, atLeast: check.integer, atMost: check.integer };
 export const INCREMENT = { ...BUFFERED_INCREMENT, ...CALL };
+export const FOLLOW = { after: converted, timeoutMs: check.timeout, signal: check.signal };
 export const COUNT = { ...READ_RANGE, ...BATCH };
 export const SCAN = { ...READ_RANGE, limit: check.count, reverse: flag, keysOnly: flag, ...BATCH };
 export const DELETE_PREFIX = { onProgress: check.callback, ...CALL };
@@ -155,10 +174,14 @@ export function conditionToWire<V>(codec: Codec<V>, condition: Condition<V>): v1
 
 export function incrementToWire(
   by: number | bigint,
-  ttlMs: number | undefined,
-  atLeast: number | bigint | undefined,
+  { ttlMs, atLeast, atMost }: IncrementOptions,
 ): v1.Write.IIncrement {
-  return { by: toLong(by), ttlMs: ttlToWire(ttlMs), atLeast: atLeast === undefined ? null : toLong(atLeast) };
+  const boundToWire = (bound?: number | bigint) => (bound === undefined ? null : toLong(bound));
+  return { by: toLong(by), ttlMs: ttlToWire(ttlMs), atLeast: boundToWire(atLeast), atMost: boundToWire(atMost) };
+}
+
+export function appendToWire<V>(codec: Codec<V>, prefix: Key, value: Input<V>, { ttlMs }: AppendOptions) {
+  return { key: copyKey(prefix), append: { value: encodeValue(codec, value), ttlMs: ttlToWire(ttlMs) } };
 }
 
 const lower = (a: Buffer, b: Buffer) => (a.compare(b) < 0 ? a : b);

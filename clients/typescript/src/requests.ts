@@ -1,12 +1,21 @@
 // Reads and writes of keys in the form of the wire. This layer adds the session token, idempotency keys and causal
 // contexts. A method that receives a `history` continues that call. Otherwise it begins a new one.
 
+import type { ClientId } from './client-id.js';
 import { type CallOptions, type Core, NEW_ID_CODES, Retries } from './core.js';
 import { Deadline, now } from './deadline.js';
-import { BatchError, type FulcrumError, InvalidError, UnavailableError, UnknownOutcomeError } from './errors.js';
+import {
+  BatchError,
+  FulcrumError,
+  InvalidError,
+  mayBeApplied,
+  UnavailableError,
+  UnknownOutcomeError,
+} from './errors.js';
 import { History } from './history.js';
 import { toBinary } from './keys.js';
 import { type BatchOptions, levelToWire, type ReadOptions } from './options.js';
+import { ReadSnapshot } from './read-snapshot.js';
 import { Session } from './session.js';
 import { Written } from './values.js';
 import * as wire from './wire.js';
@@ -107,6 +116,7 @@ export class Requests {
     failedKeys: 'retry' | 'omit',
     receive: (position: number, item: v1.BatchGetResponse.Item) => void,
   ): Promise<void> {
+    using snapshot = new ReadSnapshot(this.core);
     const history = new History();
     const failures = new Retries(deadline, this);
     let pending = partsOf(keys);
@@ -114,12 +124,14 @@ export class Requests {
     let isWhole = true;
     let hasLostMoment = false;
     const startAgain = () => {
+      snapshot.end();
       pending = partsOf(keys);
       moment = undefined;
       isWhole = true;
     };
 
     while (pending.length > 0) {
+      snapshot.keep();
       const positions = pending.shift()!;
       const asked = positions.map((position) => keys[position]!);
       const read = this.readOptions(options);
@@ -127,7 +139,7 @@ export class Requests {
       const answer = await this.core.callKeys({ batchGet }, new Retries(deadline, this, history)).catch((error) => {
         if (!hasCode(error, 'NOT_WHOLE') || !moment || hasLostMoment) throw error;
       });
-      // A keyspace's first transaction ends a moment without a snapshot. The next attempt gets a snapshot.
+      // At a router of 0.2.0, a keyspace's first transaction ends a moment without a snapshot.
       if (!answer) {
         hasLostMoment = true;
         startAgain();
@@ -135,6 +147,7 @@ export class Requests {
       }
 
       const response = answer.batchGet!;
+      snapshot.observe(response.snapshot);
       if (response.moment.length > 0) moment ??= response.moment;
       for (const receipt of response.receipts) isWhole = this.observeRead(receipt, options).whole && isWhole;
 
@@ -166,7 +179,9 @@ export class Requests {
     history = new History(),
   ): ReturnType<Requests['writeOne']> {
     const known = this.takeKnownContext(write);
-    if (write.condition || write.context || write.increment) return this.writeOne(write, deadline, options, history);
+    if (write.condition || write.context || write.increment || write.append) {
+      return this.writeOne(write, deadline, options, history);
+    }
 
     const mode = this.session.mode || (await this.mode(deadline));
     if (mode !== v1.Mode.MODE_LEADERLESS) {
@@ -192,7 +207,7 @@ export class Requests {
     return put ? known : undefined;
   }
 
-  /** Applies unconditional puts, or else deletes. Throws a `BatchError` if some of them fail. */
+  /** Applies puts, or else deletes. Throws a `BatchError` if some of them fail. */
   async writeMany(writes: Write[], deadline: Deadline, options: CallOptions, history = new History()): Promise<void> {
     if (writes.length === 0) return;
     if (writes.length > 1 && exceedsRequest(writes)) return this.writeInHalves(writes, deadline, options, history);
@@ -207,10 +222,14 @@ export class Requests {
 
     const { items, retries } = response;
     if (items.some((item) => item.outcome?.stored)) throw recreatedError();
-    if (!items.some((item) => item.error)) return;
+    if (!items.some((item) => item.error || item.outcome?.conditionFailed)) return;
 
     const failures = items.map((item) => finalFailure(item, retries));
     if (failures.some(Boolean)) history.keepFailed();
+    for (const [index, { outcome }] of items.entries()) {
+      const failed = outcome?.conditionFailed;
+      if (failed) failures[index] = wire.failedCondition(this.keyspace, writes[index]!.key, failed);
+    }
 
     const writeSingly = this.singleWriter(writes, deadline, options, history);
     const results = writes.map(
@@ -306,9 +325,54 @@ export class Requests {
     };
   }
 
+  /** Applies appends in order, and returns their keys. Throws a `BatchError` if some of them fail. */
+  async appendMany(writes: Write[], deadline: Deadline, options: CallOptions): Promise<Buffer[]> {
+    if (writes.length === 0) return [];
+    const results = await this.appendInOrder(writes, deadline, options, new History());
+    throwIfAny(results.map((result) => (Buffer.isBuffer(result) ? undefined : result)));
+    return results as Buffer[];
+  }
+
+  /**
+   * Returns the key or the error of each append. A batch that is too large, or that can be repeated, continues in
+   * halves. The retries of a single append then wait for the group, and no later append overtakes it.
+   */
+  private async appendInOrder(
+    writes: Write[],
+    deadline: Deadline,
+    options: CallOptions,
+    history: History,
+  ): Promise<(Buffer | FulcrumError)[]> {
+    try {
+      if (writes.length === 1) return [(await this.writeOne(writes[0]!, deadline, options, history)).written.key];
+      const response = exceedsRequest(writes) ? undefined : await this.batch(writes, deadline, options, history);
+      if (response?.items.some((item) => item.outcome || finalFailure(item, response.retries))) {
+        return response.items.map((item, index) => {
+          if (item.outcome) return wire.writtenKey(writes[index]!.key, item.outcome);
+          return finalFailure(item, response.retries) ?? wire.errorOf(item.error!);
+        });
+      }
+    } catch (error) {
+      if (!(error instanceof FulcrumError)) throw error;
+      if (!error.isTooLarge || writes.length === 1) return writes.map(() => error);
+    }
+
+    const first = await this.appendInOrder(writes.slice(0, writes.length >> 1), deadline, options, history);
+    const rest = writes.slice(first.length);
+    if (first.every(Buffer.isBuffer)) {
+      return [...first, ...(await this.appendInOrder(rest, deadline, options, history))];
+    }
+    const unsent = new UnavailableError(
+      'CANCELLED',
+      'an earlier append failed; this one was not sent; append it again',
+    );
+    return [...first, ...rest.map(() => unsent)];
+  }
+
   /** Sends writes in one request. Each item of the result has an outcome or an error. */
   async batch(writes: Write[], deadline: Deadline, options?: CallOptions, history = new History()) {
-    const { answer, retries } = await this.send((fields) => ({ batchWrite: { writes, ...fields } }), deadline, history);
+    const operation: Operation = (fields) => ({ batchWrite: { writes, ...fields } });
+    const { answer, retries } = await this.send(operation, writes, deadline, history);
     for (const receipt of answer.batchWrite!.receipts) this.session.observe(receipt, options);
     return { items: answer.batchWrite!.items, retries };
   }
@@ -316,7 +380,7 @@ export class Requests {
   /** Acquires, renews or releases a lock. Returns the version of the write, or 0 if it was not applied. */
   async writeLock(name: Buffer, action: LockAction, deadline: Deadline, options?: CallOptions): Promise<bigint> {
     const operation: Operation = (fields) => ({ writeLock: { name, ...action, ...fields } });
-    const { answer } = await this.send(operation, deadline, new History());
+    const { answer } = await this.send(operation, [], deadline, new History());
     this.session.observe(answer.write!.receipt, options);
     return wire.bigintOf(answer.write!.outcome.applied?.version ?? 0);
   }
@@ -330,20 +394,33 @@ export class Requests {
   }
 
   /** Yields the pages of a scan. Most scans have one page, for which the pipeline is cheaper than a stream. */
-  async *scan(request: ScanRequest, options: CallOptions): AsyncGenerator<v1.ScanPage, void> {
-    const history = new History();
-    const retries = new Retries(this.core.deadline(options), this, history);
-    const first = (await this.core.callKeys({ scan: request }, retries)).scan!;
-    for (const receipt of first.receipts) this.session.observe(receipt, options);
-    if (!advanceScan(request, first)) return yield first;
-
-    // The application can pause for any time, and the router keeps the cut of a whole scan only for an open stream.
-    const heldBack = first.receipts.some(mayBeOfCut) ? [first] : [];
-    if (heldBack.length === 0) yield first;
-    for await (const page of this.pages(wire.rpc.scan, request, options, history)) {
+  async *scan(request: ScanRequest, options: CallOptions, snapshot: ReadSnapshot): AsyncGenerator<v1.ScanPage, void> {
+    const advance = (page: v1.ScanPage) => {
       const hasMore = advanceScan(request, page);
-      yield* [...heldBack.splice(0), page];
-      if (!hasMore) return;
+      snapshot.observe(page.snapshot);
+      if (hasMore) snapshot.keep();
+      else snapshot.end();
+      return hasMore;
+    };
+
+    try {
+      const history = new History();
+      const retries = new Retries(this.core.deadline(options), this, history);
+      const first = (await this.core.callKeys({ scan: request }, retries)).scan!;
+      const continues = advance(first);
+      for (const receipt of first.receipts) this.session.observe(receipt, options);
+      if (!continues) return yield first;
+
+      // The application can pause for any time, and a router of 0.2.0 keeps a cut only for an open stream.
+      const heldBack = first.snapshot.length === 0 && first.receipts.some(mayBeOfCut) ? [first] : [];
+      if (heldBack.length === 0) yield first;
+      for await (const page of this.pages(wire.rpc.scan, request, options, history)) {
+        const hasMore = advance(page);
+        yield* [...heldBack.splice(0), page];
+        if (!hasMore) return;
+      }
+    } finally {
+      snapshot.end();
     }
   }
 
@@ -376,31 +453,32 @@ export class Requests {
   }
 
   private async writeOne(
-    { key, condition, context, put, increment }: Write,
+    { key, condition, context, put, increment, append }: Write,
     deadline: Deadline,
     options: CallOptions,
     history: History,
   ) {
     const operation: Operation = ({ keyspace, idempotency, session }) => {
       if (increment) return { increment: { keyspace, key, idempotency, session, ...increment } };
+      if (append) return { append: { keyspace, prefix: key, idempotency, session, ...append } };
       if (!put) return { delete: { keyspace, key, condition, context, idempotency, session } };
       const { value, ttlMs, expiresAtMs, keepExpiry } = put;
       return {
         put: { keyspace, key, value, ttlMs, expiresAtMs, keepExpiry, condition, context, idempotency, session },
       };
     };
-    const { answer } = await this.send(operation, deadline, history);
+    const { answer } = await this.send(operation, [{ key, append }], deadline, history);
 
     const { outcome, receipt: message } = answer.write!;
     const receipt = this.session.observe(message, options);
     if (outcome.conditionFailed) throw wire.failedCondition(this.keyspace, key, outcome.conditionFailed);
 
     this.rememberStored({ key, put }, outcome);
-    return { outcome, written: new Written(key, outcome, receipt) };
+    return { outcome, written: new Written(wire.writtenKey(key, outcome), outcome, receipt) };
   }
 
   /** Sends all attempts of a write under one idempotency key. */
-  private async send(operation: Operation, deadline: Deadline, history: History) {
+  private async send(operation: Operation, writes: Write[], deadline: Deadline, history: History) {
     for (let isNewId = false; ; isNewId = true) {
       const id = await this.core.clientId(deadline);
       const idempotency = id.beginWrite();
@@ -413,19 +491,57 @@ export class Requests {
         return Boolean(request.increment ? found?.mayRepeatIncrements : found?.mayRepeatPuts);
       };
       const retries = new Retries(deadline, { mayRepeat, session: this.session }, history);
+      let hasLookUp = false;
 
       try {
         const answer = await this.core.callKeys(request, retries);
+        const items = answer.batchWrite?.items;
+        const isRejected = (error?: v1.Error | null) => error && !mayBeApplied(wire.errorOf(error));
+        const applied = writes.flatMap((write, at) => {
+          const outcome = (items?.[at] ?? answer.write)?.outcome;
+          if (outcome?.appended) return { key: wire.writtenKey(write.key, outcome) };
+          return !retries.isInDoubt && isRejected(items?.[at]?.error) ? [] : write;
+        });
+        this.core.noteWrites(this.keyspace, applied);
         return { answer, retries };
       } catch (error) {
+        if (mayBeApplied(error)) this.core.noteWrites(this.keyspace, writes);
+        const key = request.batchWrite ? undefined : writes[0]?.key;
+        if (key && error instanceof UnknownOutcomeError && error.code === 'UNKNOWN') {
+          error.lookUp = () => this.lookUp(key, idempotency);
+          // The next write would let the group forget the outcome, so the error holds back the low-water mark.
+          unknownWrites.register(error.lookUp, { id, sequence: idempotency.sequence });
+          hasLookUp = true;
+        }
         // No attempt is in doubt, so the request can start again under a new id.
         if (isNewId || !hasCode(error, ...NEW_ID_CODES)) throw error;
       } finally {
-        id.unfinished.delete(idempotency.sequence);
+        if (!hasLookUp) id.unfinished.delete(idempotency.sequence);
       }
     }
   }
+
+  /** Asks the group whether a write was applied. A write that the group has not seen can still arrive. */
+  private async lookUp(key: Buffer, idempotency: v1.IIdempotencyKey): Promise<boolean | undefined> {
+    const request = { keyspace: this.keyspace, key, idempotency };
+    const found = await this.core
+      .unary(wire.rpc.getOutcome, request, new Retries(this.core.deadline()))
+      .catch((error) => {
+        // A leaderless keyspace stores no outcomes.
+        if (!hasCode(error, 'NOT_IN_MODE')) throw error;
+      });
+    if (found?.state !== v1.GetOutcomeResponse.State.STATE_KNOWN) return undefined;
+
+    this.core.noteWrites(this.keyspace, [{ key: wire.writtenKey(key, found.outcomes[0]) }]);
+    this.session.unknownGroups.add(wire.numberOf(found.receipt.group));
+    return found.outcomes.some(({ applied, incremented, appended }) => applied || incremented || appended);
+  }
 }
+
+/** Finishes a write with an unknown outcome once the application can no longer look it up. */
+const unknownWrites = new FinalizationRegistry<{ id: ClientId; sequence: number }>(({ id, sequence }) =>
+  id.unfinished.delete(sequence),
+);
 
 /** Builds an operation from the fields that all writes share. */
 type Operation = (fields: Pick<v1.IPutRequest, 'keyspace' | 'idempotency' | 'session'>) => v1.IPipelineOp;
@@ -475,5 +591,6 @@ function throwIfAny(errors: (FulcrumError | undefined)[]): void {
 
 function exceedsRequest(writes: Write[]): boolean {
   if (writes.length > BATCH_MAX_KEYS) return true;
-  return writes.reduce((bytes, { key, put }) => bytes + key.length + (put?.value?.length ?? 0), 0) > BATCH_MAX_BYTES;
+  const sizeOf = ({ key, put, append }: Write) => key.length + ((put ?? append)?.value?.length ?? 0);
+  return writes.reduce((bytes, write) => bytes + sizeOf(write), 0) > BATCH_MAX_BYTES;
 }

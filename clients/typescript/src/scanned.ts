@@ -17,7 +17,7 @@ const hasKeys = ([start, end]: Span) => start < end;
 export const contains = ([start, end]: Span, key: string) => start <= key && key < end;
 export const fromBinary = (key: string) => Buffer.from(key, 'latin1');
 
-function afterPrefix(prefix: string): string {
+export function afterPrefix(prefix: string): string {
   let length = prefix.length;
   while (prefix[length - 1] === '\xff') length--;
   return length === 0 ? NO_END : prefix.slice(0, length - 1) + String.fromCharCode(prefix.charCodeAt(length - 1) + 1);

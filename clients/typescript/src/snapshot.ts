@@ -9,13 +9,11 @@ import { InvalidError } from './errors.js';
 import { copyKey, type Key } from './keys.js';
 import { Keyspace } from './keyspace.js';
 import type { ReadRange, ScanOptions } from './options.js';
+import { RELEASE_TIMEOUT_MS } from './read-snapshot.js';
 import { BATCH_MAX_KEYS, Requests } from './requests.js';
 import { outsideTrace } from './trace.js';
 import type { Entry, Row } from './values.js';
 import { rpc, type v1 } from './wire.js';
-
-/** Time limit of the release. A snapshot expires without it. */
-const RELEASE_TIMEOUT_MS = 2000;
 
 export interface SnapshotOptions extends CallOptions {
   /**

@@ -7,13 +7,13 @@ import * as wire from './wire.js';
 import { v1 } from './wire.js';
 
 /** A buffered write. An increment has `by`, a put has `value`, and a delete has neither. */
-export type Step = { by?: bigint; atLeast?: bigint; value?: Buffer; ttlMs?: number; keepExpiry?: boolean };
+export type Step = option.IncrementOptions & { by?: bigint; value?: Buffer; keepExpiry?: boolean };
 /** What a transaction knows about one key. */
 export type KeyState = { keyspace: string; key: Buffer; observed?: v1.Observed; steps: Step[] };
 
 export const isIncrement = (step: Step) => step.by !== undefined;
 const isDelete = (step: Step) => !step.value && !isIncrement(step);
-export const hasBound = ({ steps }: KeyState) => steps.some(({ atLeast }) => atLeast !== undefined);
+export const hasBound = ({ steps }: KeyState) => steps.some(({ atLeast, atMost }) => (atLeast ?? atMost) !== undefined);
 export const isDeleted = ({ steps }: KeyState) => steps.slice(-1).some(isDelete);
 export const dependsOnStored = ({ steps }: KeyState) => !steps[0] || isIncrement(steps[0]);
 
@@ -34,7 +34,7 @@ function applySteps({ keyspace, key, steps }: KeyState, stored: v1.Value | undef
         `${showKey(key)} is not a counter, or would overflow; nothing was applied`,
       );
     }
-    if (step.atLeast !== undefined && sum < step.atLeast) throw new ConditionFailedError(keyspace, key);
+    if (sum < (step.atLeast ?? sum) || sum > (step.atMost ?? sum)) throw new ConditionFailedError(keyspace, key);
 
     const value = Buffer.from(`${sum}`);
     current = current.value ? { ...current, value } : { value, ttlMs: step.ttlMs };
@@ -57,13 +57,16 @@ export function combineSteps(state: KeyState): v1.IWrite {
     return value ? { key, put: { value, ttlMs, keepExpiry } } : { key, delete: {} };
   }
 
-  // Later increments shift each bound. The highest one then implies all others.
+  // Later increments shift each bound. The tightest one of each side then implies the others.
   let sum = 0n;
-  let bound: bigint | undefined;
-  for (const { by = 0n, atLeast } of steps) {
+  let lower: bigint | undefined;
+  let upper: bigint | undefined;
+  for (const { by = 0n, atLeast, atMost } of steps) {
     sum += by;
-    if (bound !== undefined) bound += by;
-    if (atLeast !== undefined && atLeast >= (bound ?? atLeast)) bound = atLeast;
+    if (lower !== undefined) lower += by;
+    if (upper !== undefined) upper += by;
+    if (atLeast !== undefined && atLeast >= (lower ?? atLeast)) lower = BigInt(atLeast);
+    if (atMost !== undefined && atMost <= (upper ?? atMost)) upper = BigInt(atMost);
   }
-  return { key, increment: option.incrementToWire(sum, steps[0]!.ttlMs, bound) };
+  return { key, increment: option.incrementToWire(sum, { ttlMs: steps[0]!.ttlMs, atLeast: lower, atMost: upper }) };
 }

@@ -56,6 +56,7 @@ function copiedRow<V>({ codec }: Keyspace<V>, key: Buffer, stored: v1.Value): Ro
 export class Transaction {
   /** The written keys, in the order of their first writes. */
   private readonly written = new Set<KeyState>();
+  private readonly appends: v1.CommitRequest.IKeyWrite[] = [];
   private readonly scanned = new Map<string, ScannedRows>();
   private readonly conditions: v1.CommitRequest.IKeyCondition[] = [];
   private readonly fences: v1.CommitRequest.IFence[] = [];
@@ -220,7 +221,7 @@ export class Transaction {
 
   /**
    * Adds to a counter at the commit. It needs no read, so concurrent increments do not invalidate each other.
-   * @throws Only the errors of every method. The commit checks `atLeast`.
+   * @throws Only the errors of every method. The commit checks `atLeast` and `atMost`.
    * @example t.increment(shop, ['stock', 'tea'], -1, { atLeast: 0 });
    */
   increment<V>(
@@ -232,8 +233,40 @@ export class Transaction {
     this.use(keyspace);
     check.integer(by, 'the amount in increment(keyspace, key, by, options)');
     checkOptions('increment of a transaction', options, option.BUFFERED_INCREMENT);
-    const atLeast = options.atLeast === undefined ? undefined : BigInt(options.atLeast);
-    this.write(keyspace, key, { by: BigInt(by), ttlMs: option.ttlToWire(options.ttlMs), atLeast });
+    const { ttlMs, atLeast, atMost } = options;
+    this.write(keyspace, key, { by: BigInt(by), ttlMs: option.ttlToWire(ttlMs), atLeast, atMost });
+  }
+
+  /**
+   * Appends a value at the commit, like {@link Keyspace.append}. The transaction's own reads do not see it. All appends
+   * of a transaction need the same keyspace and partition key.
+   * @throws The error of the codec's `encode`. The commit checks the prefix.
+   */
+  append<V>(
+    keyspace: Keyspace<V>,
+    prefix: Key,
+    value: Input<NoInfer<V>>,
+    options: option.AppendOptions = NO_OPTIONS,
+  ): void {
+    const name = this.use(keyspace);
+    checkOptions('append of a transaction', options, { ttlMs: check.duration });
+    this.appends.push({ keyspace: name, write: option.appendToWire<V>(keyspace.codec, prefix, value, options) });
+    this.writeCount++;
+  }
+
+  /**
+   * The keys of the appends, in order. They exist after the commit, so let the function return `t`.
+   * @throws {@link InvalidError} if the transaction has appends, and is not known to have committed.
+   * @example
+   * const { appendedKeys } = await db.transact((t) => {
+   *   t.append(chat, ['posts', partition(room)], 'hello');
+   *   return t;
+   * });
+   */
+  get appendedKeys(): Buffer[] {
+    const keys = this.attempt.appendedKeys;
+    if (keys.length === this.appends.length) return keys;
+    throw wire.invalid('appends have no keys before their commit; read appendedKeys after transact has returned `t`');
   }
 
   /**
@@ -259,7 +292,7 @@ export class Transaction {
 
   /** @internal */
   get isReadOnly(): boolean {
-    return this.written.size + this.conditions.length + this.fences.length === 0;
+    return this.writeCount + this.conditions.length + this.fences.length === 0;
   }
 
   /**
@@ -299,7 +332,7 @@ export class Transaction {
       if (this.incompleteCalls > 0) {
         throw wire.invalid('an inner transaction is still running, or failed after a write; await it without a catch');
       }
-      if (this.written.size > 0 || this.deletesRange) this.reads.checkAwaited();
+      if (this.writeCount > 0 || this.deletesRange) this.reads.checkAwaited();
       this.attempt.failure ??= this.findLostUpdate();
 
       // The client checks the bounds and expiries of increments that a put or delete has replaced.
@@ -307,6 +340,8 @@ export class Transaction {
         [...this.written].filter((state) => dependsOnStored(state) && !state.steps.every(isIncrement)),
       );
       writes = [...this.written].map((state) => ({ keyspace: state.keyspace, write: combineSteps(state) }));
+      // The first write names the home group, which must be that of the appends.
+      writes = [...this.appends, ...writes];
     } catch (error) {
       // Reads from different moments can have caused the error. It counts only if they were consistent.
       const failure = await this.attempt.commit([], []).catch((failure) => failure);

@@ -14,6 +14,14 @@ export interface Codec<V> {
   decode(bytes: Buffer): V;
 }
 
+/** @internal The codec of a scan that reads no values. */
+export const NO_VALUES: Codec<undefined> = { encode: () => '', decode: () => undefined };
+
+/** A value from a response, or from a mirror. */
+export type StoredValue = Pick<v1.Value, 'value' | 'expiresAtMs' | 'writtenAtMs'> & {
+  version: v1.Value['version'] | bigint;
+};
+
 /** What a write accepts. The codec `bytes` also accepts strings. */
 export type Input<V> = V | ([V] extends [Buffer] ? Bytes : never);
 
@@ -105,7 +113,7 @@ export class Row<V = Buffer> extends KeyVersion {
   declare readonly writtenAtMs: number;
 
   /** @internal */
-  constructor(codec: Codec<V>, key: Buffer, stored: v1.Value) {
+  constructor(codec: Codec<V>, key: Buffer, stored: StoredValue) {
     super(key, bigintOf(stored.version));
     this.value = decodeValue(codec, key, stored.value);
     this.expiresAtMs = numberOf(stored.expiresAtMs);
@@ -118,7 +126,7 @@ export class Entry<V = Buffer> extends Row<V> {
   declare readonly receipt: Receipt;
 
   /** @internal */
-  constructor(codec: Codec<V>, key: Buffer, stored: v1.Value, receipt: Receipt) {
+  constructor(codec: Codec<V>, key: Buffer, stored: StoredValue, receipt: Receipt) {
     super(codec, key, stored);
     this.receipt = receipt;
   }
@@ -159,7 +167,7 @@ export class HeldLock<V = Buffer> {
   }
 }
 
-/** The result of a put or delete. */
+/** The result of a put, delete or append. */
 export class Written extends KeyVersion {
   /** Whether the key had a value before. Always false in leaderless keyspaces. */
   declare readonly existed: boolean;
@@ -170,8 +178,8 @@ export class Written extends KeyVersion {
   declare readonly receipt: Receipt;
 
   /** @internal */
-  constructor(key: Buffer, { applied, stored }: v1.WriteOutcome, receipt: Receipt) {
-    super(key, bigintOf(applied?.version ?? 0));
+  constructor(key: Buffer, { applied, appended, stored }: v1.WriteOutcome, receipt: Receipt) {
+    super(key, bigintOf((applied ?? appended)?.version ?? 0));
     this.existed = applied?.existed ?? false;
     if (stored) Object.assign(this, { context: bufferOf(stored.context), siblings: stored.siblings });
     this.receipt = receipt;

@@ -8,8 +8,8 @@ import { AbortError } from './errors.js';
 import { copyKey, type Key } from './keys.js';
 import type { Requests } from './requests.js';
 import type { Snapshot } from './snapshot.js';
-import { type Codec, KeyVersion, Row } from './values.js';
-import { bigintOf, bufferOf, decodeToken, encodeToken, invalid, numberOf, rpc, v1 } from './wire.js';
+import { bytes, type Codec, KeyVersion, Row } from './values.js';
+import { bigintOf, bufferOf, decodeToken, encodeToken, hasCode, invalid, numberOf, rpc, v1 } from './wire.js';
 
 export interface WatchOptions<Progress extends boolean = false> {
   /** Watches only this key. */
@@ -106,6 +106,7 @@ export class Watch<V = Buffer, Progress extends boolean = false>
     { core, keyspace }: Requests,
     private readonly codec: Codec<V>,
     options: WatchOptions<Progress>,
+    currentAfter?: Buffer,
   ) {
     check.checkOptions('watch', options, WATCH);
     if (options.key !== undefined && options.prefix !== undefined) throw invalid('watch either a key or a prefix');
@@ -118,7 +119,7 @@ export class Watch<V = Buffer, Progress extends boolean = false>
     if (from && Object.values(from.groups).some(({ position }) => !position)) {
       throw invalid('the text is not a watch token; nothing was sent; use the resumeToken of a watch');
     }
-    const start = from ? { from } : { includeCurrent, afterSnapshot: options.after?.token };
+    const start = from ? { from } : { includeCurrent, currentAfter, afterSnapshot: options.after?.token };
     this.request = { keyspace, key, prefix, untilSnapshot: options.until?.token, ...start };
 
     this.signal = AbortSignal.any(signal ? [signal, this.closing.signal] : [this.closing.signal]);
@@ -168,7 +169,12 @@ export class Watch<V = Buffer, Progress extends boolean = false>
     const retries = new Retries(new Deadline(timeoutMs, this.signal));
     for await (const response of core.stream(rpc.watch, this.request, retries)) {
       if (response.start)
-        Object.assign(this.request, { from: response.start, includeCurrent: false, afterSnapshot: null });
+        Object.assign(this.request, {
+          from: response.start,
+          includeCurrent: false,
+          currentAfter: null,
+          afterSnapshot: null,
+        });
       const { leftMs } = retries.deadline;
       yield response;
 
@@ -222,5 +228,28 @@ export class Watch<V = Buffer, Progress extends boolean = false>
       yield event;
     }
     token.groups![id] = position;
+  }
+}
+
+/** An append adds so many bytes to its prefix. */
+const SUFFIX_BYTES = 17;
+const NO_FEED =
+  'the prefix has keys of other feeds, which have no common order; follow the prefix of the appends, or watch';
+
+/** Yields the rows of a feed after the key `last`. It decodes only these rows, so that no other value can fail it. */
+export async function* follow<V>(requests: Requests, codec: Codec<V>, options: WatchOptions, last: Buffer) {
+  const keyBytesMax = copyKey(options.prefix ?? '').length + SUFFIX_BYTES;
+  for (;;) {
+    try {
+      for await (const event of new Watch(requests, bytes, { ...options, includeCurrent: true }, last)) {
+        if (!('value' in event)) continue;
+        if (event.key.length > keyBytesMax) throw invalid(NO_FEED);
+        if (event.key.compare(last) <= 0) continue;
+        last = copyKey(event.key);
+        yield new Row(codec, event.key, event);
+      }
+    } catch (error) {
+      if (!hasCode(error, 'COMPACTED')) throw error;
+    }
   }
 }

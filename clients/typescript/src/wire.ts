@@ -19,7 +19,16 @@ export type Level = 'linearizable' | 'session' | 'eventual' | { boundedMs: numbe
 const MODES = ['unspecified', 'sync', 'async', 'raft', 'paxos', 'leaderless'] as const;
 const ROLES = ['unspecified', 'primary', 'backup', 'learner', 'peer'] as const;
 const LOWERED_BY = [undefined, 'distance', 'lag', 'silence'] as const;
-const BASES = ['unspecified', 'lease', 'confirming_round', 'heartbeat_ack', 'quorum', 'repair', 'read_lease'] as const;
+const BASES = [
+  'unspecified',
+  'lease',
+  'confirming_round',
+  'heartbeat_ack',
+  'quorum',
+  'repair',
+  'read_lease',
+  'mirror',
+] as const;
 
 /** Replication mode of a keyspace. */
 export type Mode = (typeof MODES)[number];
@@ -29,8 +38,8 @@ export type Receipt = ReturnType<typeof receiptOf>;
 
 export const numberOf = (value: number | Long): number => (typeof value === 'number' ? value : value.toNumber());
 
-export const bigintOf = (value: number | Long): bigint =>
-  typeof value === 'number' ? BigInt(value) : value.toBigInt();
+export const bigintOf = (value: number | bigint | Long): bigint =>
+  typeof value === 'object' ? value.toBigInt() : BigInt(value);
 
 /** Empty bytes are decoded as an array, and all others as a `Buffer`. */
 export const bufferOf = (bytes: Uint8Array): Buffer => (bytes.length > 0 ? (bytes as Buffer) : Buffer.alloc(0));
@@ -95,11 +104,15 @@ export function errorOf(details: v1.Error): errors.FulcrumError {
 export function failedCondition(
   keyspace: string,
   key: Uint8Array,
-  { currentVersion }: v1.WriteOutcome.IConditionFailed,
+  { currentVersion, expiresAtMs }: v1.WriteOutcome.IConditionFailed,
 ) {
   const version = currentVersion == null ? undefined : bigintOf(currentVersion);
-  return new errors.ConditionFailedError(keyspace, copyKey(key), version);
+  return new errors.ConditionFailedError(keyspace, copyKey(key), version, numberOf(expiresAtMs ?? 0));
 }
+
+/** Returns the key that a write has affected. The request of an append has only the prefix. */
+export const writtenKey = (key: Buffer, outcome?: v1.WriteOutcome | null): Buffer =>
+  outcome?.appended ? Buffer.concat([key, outcome.appended.suffix]) : key;
 
 /** The error of an attempt that did not leave the client. */
 export function notSent(reason: string): errors.FulcrumError {
@@ -162,12 +175,14 @@ export const rpc = {
   deleteRange: { ...method('Kv/DeleteRange', v1.DeleteRangeRequest, v1.DeleteRangeProgress), isEndless: true },
   awaitLock: { ...method('Kv/AwaitLock', v1.AwaitLockRequest, v1.AwaitLockResponse), isEndless: true },
   getLock: method('Kv/GetLock', v1.GetLockRequest, v1.GetLockResponse),
+  getOutcome: method('Kv/GetOutcome', v1.GetOutcomeRequest, v1.GetOutcomeResponse),
   listLocks: method('Kv/ListLocks', v1.ListLocksRequest, v1.ListLocksResponse),
   watch: {
     ...method('Kv/Watch', v1.WatchRequest, v1.WatchResponse),
     decode: (bytes: Buffer): v1.WatchResponse => v1.WatchResponse.decode(keepingUnknownFields(bytes)),
     isEndless: true,
   },
+  mirror: method('Kv/Mirror', v1.MirrorRequest, v1.MirrorResponse),
   beginSnapshot: method('Kv/BeginSnapshot', v1.BeginSnapshotRequest, v1.BeginSnapshotResponse),
   keepSnapshot: method('Kv/KeepSnapshot', v1.KeepSnapshotRequest, v1.KeepSnapshotResponse),
   endSnapshot: method('Kv/EndSnapshot', v1.EndSnapshotRequest, v1.EndSnapshotResponse),

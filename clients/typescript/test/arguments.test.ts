@@ -3,7 +3,8 @@
 import assert from 'node:assert/strict';
 import { readFileSync } from 'node:fs';
 import { describe, it } from 'node:test';
-import { connect, decodeKey, encodeKey, json, type KeyPart, partition, text, type Tuple } from 'fulcrum-client';
+import { connect, decodeKey, encodeKey, float, json, type KeyPart, partition, text } from 'fulcrum-client';
+import { type Tuple, uuid } from 'fulcrum-client';
 import { db, PACKAGE, plain } from './support.js';
 
 describe('tuple keys', () => {
@@ -12,7 +13,10 @@ describe('tuple keys', () => {
   function partOf(part: any): Tuple[number] {
     if ('partition' in part) return partition(partOf(part.partition) as KeyPart);
     if ('int' in part) return Number.isSafeInteger(Number(part.int)) ? Number(part.int) : BigInt(part.int);
-    return part.text ?? Buffer.from(part.bytes, 'hex');
+    if ('float' in part) return float(Number(part.float));
+    if ('uuid' in part) return uuid(part.uuid);
+    if ('time' in part) return Temporal.Instant.from(part.time);
+    return part.text ?? part.bool ?? Buffer.from(part.bytes, 'hex');
   }
 
   it('match the shared vectors, in their order', () => {
@@ -21,6 +25,7 @@ describe('tuple keys', () => {
       const key = encodeKey(parts.map(partOf));
       assert.equal(key.toString('hex'), hex);
       assert.deepEqual(decodeKey(key), parts.map(partOf));
+      assert.deepEqual(encodeKey(decodeKey(key)!), key);
       assert.ok(previous.compare(key) < 0, hex);
       previous = key;
     }
@@ -33,9 +38,25 @@ describe('tuple keys', () => {
     assert.deepEqual(decodeKey(encodeKey(parts)), parts);
   });
 
+  it('have one encoding for equal values, and round times down to microseconds', () => {
+    const id = 'ffffffff-ffff-ffff-ffff-ffffffffffff';
+    const given = [
+      float(-0),
+      uuid(id.toUpperCase()),
+      new Date(-1),
+      new Temporal.Instant(-1n),
+      new Temporal.Instant(1999n),
+    ];
+    const times = [-1_000_000n, -1000n, 1000n].map((nanos) => new Temporal.Instant(nanos));
+    assert.deepEqual(encodeKey(given), encodeKey([float(0), uuid(id), ...times]));
+  });
+
   it('reject parts that have no exact encoding', () => {
-    const parts = [1.5, NaN, 2 ** 53, 2n ** 63n, true, null, undefined, {}, [], new Date(), '\ud800', partition(2)];
-    for (const part of parts) assert.throws(() => encodeKey([partition(1), part as never]), /key/, `${part}`);
+    const parts = [1.5, NaN, 2 ** 53, 2n ** 63n, null, undefined, {}, [], '\ud800', partition(2)];
+    const times = [new Date(NaN), new Date('+010000-01-01T00:00Z'), Temporal.PlainDateTime.from('2027-01-31')];
+    const marked = [float(NaN), float('1' as never), uuid('0'.repeat(32))];
+    for (const part of [...parts, ...times, ...marked])
+      assert.throws(() => encodeKey([partition(1), part as never]), /key/, `${part}`);
   });
 });
 

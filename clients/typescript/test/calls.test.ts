@@ -26,6 +26,27 @@ describe('keys', () => {
     assert.equal(await plain.count({ prefix: 'split/' }), 0);
   });
 
+  it('gives each key of a batch its own condition', async () => {
+    const [a, b] = [await plain.put('each/a', 'old'), await plain.put('each/b', 'old')];
+    const keys = ['each/a', 'each/b', 'each/c'];
+    const pairs = keys.map((key) => [key, 'new'] as const);
+    await assert.rejects(plain.putMany(pairs, { conditions: [['other', 'absent']] }), /no write of 'other'/);
+    await assert.rejects(plain.putMany([...pairs, ...pairs], { conditions: [['each/a', 'absent']] }), /twice/);
+    await assert.rejects(plain.putMany(pairs, { conditions: undefined }), TypeError);
+
+    const conditions = [
+      ['each/b', 'absent'],
+      ['each/a', { version: a.version }],
+    ] as const;
+    const error = await plain.putMany(pairs, { conditions }).catch((error) => error);
+    assert.ok(error instanceof BatchError && error.errors[1] instanceof ConditionFailedError);
+    assert.deepEqual(
+      [error.errors[0], error.errors[1].currentVersion, error.errors[2]],
+      [undefined, b.version, undefined],
+    );
+    assert.deepEqual(await Promise.all(keys.map(read)), ['new', 'old', 'new']);
+  });
+
   it('applies 3,000 concurrent increments once each, with one signal', async () => {
     const { signal } = new AbortController();
     const results = await Promise.all(range(3000).map(() => plain.increment('many', 1, { signal })));

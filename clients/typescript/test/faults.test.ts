@@ -61,15 +61,16 @@ describe('a broken connection', { concurrency: true }, () => {
     const failed = unknown(client.keyspace('counters').increment('n'));
     await until(async () => `${(await counters.get('n'))?.value}` === '2');
     proxy.cut();
-    await failed;
+    assert.equal(await (await failed).lookUp(), undefined);
   });
 
-  it('reports cancelled writes as unknown, and looks up the outcome of a transaction', async (t) => {
+  it('reports cancelled writes as unknown, and looks up their outcomes', async (t) => {
     const { proxy, client, keyspace } = await proxied(t);
     const controller = new AbortController();
     const options = { signal: controller.signal };
     proxy.isMuted = true;
     const failed = Promise.all([
+      unknown(keyspace.put('unknown/plain', '', { ...options, if: { value: 'other' } })),
       unknown(keyspace.put('unknown/plain', '', options)),
       unknown(client.transact((t) => t.put(keyspace, 'unknown/transaction', ''), options)),
     ]);
@@ -78,7 +79,10 @@ describe('a broken connection', { concurrency: true }, () => {
     controller.abort();
     await Promise.all([failed, get, assert.rejects(keyspace.put('unknown/unsent', '', options), AbortError)]);
     proxy.cut();
-    assert.equal(await (await failed)[1].lookUp(), true);
+    // A later write to the same group must not end the outcome.
+    await keyspace.put('unknown/plain', 'later');
+    const [conditional, put, transaction] = await failed;
+    assert.deepEqual([await conditional.lookUp(), await put.lookUp(), await transaction.lookUp()], [false, true, true]);
   });
 
   it('tells an unknown outcome from a write that was never sent', async (t) => {

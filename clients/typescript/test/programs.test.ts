@@ -6,6 +6,7 @@ import { readFileSync, writeFileSync } from 'node:fs';
 import { describe, it } from 'node:test';
 import { promisify } from 'node:util';
 import { build } from 'esbuild';
+import { partition, text } from 'fulcrum-client';
 import { cluster, db, PACKAGE } from './support.js';
 
 async function run(file: string, ...flags: string[]): Promise<string> {
@@ -41,6 +42,33 @@ describe('programs', { concurrency: true }, () => {
     const failures = turns.reduce((sum, [, , failed]) => sum + failed, 0);
     t.diagnostic(`${failures} failed attempts for 20 acquisitions`);
     assert.ok(failures < 20);
+  });
+
+  it('the queue delays and retries jobs, and runs that of a dead worker again', { timeout: 90_000 }, async (t) => {
+    const jobs = db.keyspace('jobs', { codec: text });
+    assert.equal(await run('examples/typescript/job-queue.js'), "[ 7n ] [ 'tea' ]\n");
+
+    process.env['FULCRUM_ROUTER'] = cluster.router;
+    t.after(() => delete process.env['FULCRUM_ROUTER']);
+    const queue = await import('../../../examples/typescript/job-queue.js');
+    t.after(() => queue.db.close());
+    const begunAt = Date.now();
+    await queue.db.transact((t) => queue.submit(t, 'fatal', 100));
+    for (const attempts of [1, 2, 3]) {
+      assert.deepEqual((await queue.claim(100))[1], { payload: 'fatal', attempts, error: null });
+      assert.ok(Date.now() - begunAt >= attempts * 100);
+    }
+
+    // The worker moves the job to the dead letters, and then waits for a submit.
+    const handled: string[] = [];
+    const worker = queue.work((payload) => handled.push(payload));
+    const dead: string[] = [];
+    for await (const { value } of jobs.follow(['dead', partition('mail')])) if (dead.push(value) === 2) break;
+    assert.match(dead[0]!, /^{"payload":"tea","attempts":3,"error":"SyntaxError/);
+    assert.equal(dead[1], '{"payload":"fatal","attempts":3,"error":"the lease expired"}');
+    await queue.db.transact((t) => queue.submit(t, 'next'));
+    await worker;
+    assert.deepEqual([handled, await jobs.count({ prefix: ['job'] })], [['next'], 0]);
   });
 
   it('the package loads as CommonJS, and from an ES-module bundle', async () => {

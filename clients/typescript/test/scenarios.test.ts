@@ -16,6 +16,7 @@ const clients = [db];
 
 const text = (found: { value?: Buffer } | undefined) => (found ? `${found.value ?? ''}` : null);
 const rowsOf = (rows: Row[]) => ({ keys: rows.map(({ key }) => `${key}`), values: rows.map(text) });
+const expiryOf = (ms: number) => ({ expires: ms > 0, expires_at_ms: ms });
 const lockOf = (lock: Lock | undefined) => ({ acquired: lock !== undefined, token: lock?.token });
 
 function unpadded(value: string | null, size: number | undefined): string | null {
@@ -36,8 +37,7 @@ function entryOf(entry: Entry | undefined): Json {
   if (!entry) return { value: null };
   const { mode, asked, lowered = null } = entry.receipt;
   const level = typeof asked === 'object' ? asked.boundedMs : asked;
-  const expiry = { expires: entry.expiresAtMs > 0, expires_at_ms: entry.expiresAtMs };
-  return { value: text(entry), version: entry.version, ...expiry, mode, asked: level, lowered };
+  return { value: text(entry), version: entry.version, ...expiryOf(entry.expiresAtMs), mode, asked: level, lowered };
 }
 
 function writtenOf({ receipt, ...written }: Written): Json {
@@ -57,6 +57,7 @@ function optionsOf({ prefix, start, end, limit, reverse, blind, level, ...step }
     ...{ ttlMs: step.ttl_ms, atLeast: step.at_least, accept: step.accept, withinMs: step.within_ms },
     level: typeof level === 'number' ? { boundedMs: level } : level,
     after: step.after,
+    atMost: step.at_most,
     allowTorn: step.allow_torn,
     if: typeof step.if === 'bigint' ? { version: step.if } : step.if,
   };
@@ -66,6 +67,7 @@ function optionsOf({ prefix, start, end, limit, reverse, blind, level, ...step }
 class Scenario {
   readonly locks = new Map<string, Lock | undefined>();
   readonly watches = new Map<string, Watch>();
+  readonly followers = new Map<string, AsyncGenerator<Row, void>>();
   private readonly snapshots = new Map<string, Snapshot>();
   private readonly saved = new Map<string, Json>();
 
@@ -104,6 +106,7 @@ class Scenario {
 
   private async inTransaction(step: Json, keyspace: Keyspace, t: Transaction): Promise<Json> {
     const { if: condition, ...options } = optionsOf(step);
+    const { prefix, ...appending } = options;
     if (condition) t.require(keyspace, step.key, condition);
     if (step.do === 'get') return { value: text(await t.get(keyspace, step.key)) };
     if (step.do === 'scan') return rowsOf(await t.scan(keyspace, options));
@@ -111,6 +114,7 @@ class Scenario {
     if (step.do === 'put') t.put(keyspace, step.key, step.value, options);
     else if (step.do === 'delete') t.delete(keyspace, step.key);
     else if (step.do === 'increment') t.increment(keyspace, step.key, step.by, options);
+    else if (step.do === 'append') t.append(keyspace, prefix, step.value, appending);
     else if (step.do === 'fence') t.fence(this.locks.get(step.name)!);
     else assert.fail(`unknown call ${step.do}`);
     return {};
@@ -128,6 +132,7 @@ class Scenario {
     if (step.snapshot) return this.inSnapshot(step, keyspace, this.snapshots.get(step.snapshot)!);
     const { key, name } = step;
     const options = optionsOf(step);
+    const { prefix, ...ofFeed } = options;
     const merge = (values: Buffer[]) => [...values.map(String), step.add].sort().join('+');
     const receipts: Receipt[] = [];
     const reading = { ...options, onReceipt: (receipt: Receipt) => receipts.push(receipt) };
@@ -135,7 +140,21 @@ class Scenario {
     const calls: Record<string, () => Promise<Json | void>> = {
       put: () => keyspace.put(key, step.value, options).then(writtenOf),
       delete: () => keyspace.delete(key, options).then(writtenOf),
-      increment: async () => ({ applied: true, counter: await keyspace.increment(key, step.by, options) }),
+      increment: async () => {
+        const { value, expiresAtMs } = await keyspace.incrementWithExpiry(key, step.by, options);
+        return { applied: true, counter: value, ...expiryOf(expiresAtMs) };
+      },
+      append: async () => {
+        const { key, version } = await keyspace.append(prefix, step.value, ofFeed);
+        return { key: `${key}`, version };
+      },
+      append_many: async () => ({ keys: (await keyspace.appendMany(prefix, step.values, ofFeed)).map(String) }),
+      follow: async () => void this.followers.set(name, keyspace.follow(prefix, ofFeed)),
+      rows: async () => {
+        const rows: Row[] = [];
+        while (rows.length < step.count) rows.push((await this.followers.get(name)!.next()).value!);
+        return rowsOf(rows);
+      },
       get_many: async () => {
         const rows = await keyspace.getMany(step.keys, reading);
         return withWhole({ values: rows.map((row) => unpadded(text(row), step.size)) });
@@ -186,11 +205,12 @@ class Scenario {
       },
       transaction: async () => {
         let attempts = 0;
-        await clients[(step.client ?? 1) - 1]!.transact(async (t) => {
+        const { appendedKeys } = await clients[(step.client ?? 1) - 1]!.transact(async (t) => {
           await this.run(step.steps, t);
           if (++attempts === 1) await outsideTransaction(() => this.run(step.meanwhile ?? []));
+          return t;
         });
-        return { applied: true, attempts };
+        return { applied: true, attempts, appended_keys: appendedKeys.map(String) };
       },
     };
     return (await calls[step.do]!()) ?? {};
@@ -199,7 +219,7 @@ class Scenario {
 
 function failure(error: unknown): Json {
   if (error instanceof ConditionFailedError) {
-    return { applied: false, lock_lost: false, version: error.currentVersion ?? null };
+    return { applied: false, lock_lost: false, version: error.currentVersion ?? null, ...expiryOf(error.expiresAtMs) };
   }
   if (error instanceof LeaseLostError) return { applied: !error.nothingApplied, lock_lost: true };
   if (error instanceof RangeError) return { error: 'INVALID', nothing_applied: true, message: error.message };
@@ -212,6 +232,7 @@ function declare([name, steps]: [string, Json[]]): void {
     const scenario = new Scenario();
     t.after(() => Promise.all([...scenario.locks.values()].map((lock) => lock?.release())));
     t.after(() => Promise.all([...scenario.watches.values()].map((watch) => watch.close())));
+    t.after(() => Promise.all([...scenario.followers.values()].map((follower) => follower.return())));
     await scenario.run(steps);
   });
 }

@@ -46,13 +46,20 @@ class Routers {
   readonly batches: v1.BatchGetRequest[] = [];
   /** The scans that have opened a stream. */
   readonly scans: v1.ScanRequest[] = [];
+  /** The script has a list for each watch: its messages, and then its error. */
+  readonly watches: v1.WatchRequest[] = [];
+  /** Each `KeepSnapshot` and `EndSnapshot`, as in `keep TOKEN`. They fail, which no read may notice. */
+  readonly snapshotCalls: string[] = [];
   readonly ports: number[] = [];
   readonly arrivals: Arrival[] = [];
   readonly idRequests: Arrival[] = [];
   /** Further fields of each `OpenSessionResponse`. */
   idFields: v1.IOpenSessionResponse = {};
 
-  constructor(private readonly script: object[]) {}
+  /** Receives each call of `Kv.Mirror`. Without it, the servers act like those of 0.2.0. */
+  onMirror?: (request: v1.MirrorRequest, respond: (response: v1.IMirrorResponse | typeof BUSY) => void) => void;
+
+  constructor(readonly script: object[]) {}
 
   get states(): string {
     const names = this.histories.map((history) => (history ? v1.CallHistory.State[history.state] : 'none'));
@@ -80,6 +87,23 @@ class Routers {
     }
     if (path.endsWith('/GetKeyspace'))
       return send(stream, v1.Keyspace.encode({ options: { mode: v1.Mode.MODE_SYNC }, mayRepeatPuts: true }));
+    if (path.endsWith('/Mirror')) {
+      if (!this.onMirror) return void stream.on('wantTrailers', () => stream.sendTrailers({ 'grpc-status': 12 })).end();
+      return this.onMirror(v1.MirrorRequest.decode(request), (response) =>
+        'error' in response ? endWith(stream, response) : send(stream, v1.MirrorResponse.encode(response)),
+      );
+    }
+    if (path.endsWith('/Watch')) {
+      this.watches.push(v1.WatchRequest.decode(request));
+      const messages = this.next(null) as object[];
+      for (const message of messages.slice(0, -1)) send(stream, v1.WatchResponse.encode(message));
+      return endWith(stream, messages.at(-1) as typeof BUSY);
+    }
+    if (path.endsWith('/KeepSnapshot') || path.endsWith('/EndSnapshot')) {
+      const verb = path.endsWith('/KeepSnapshot') ? 'keep' : 'end';
+      this.snapshotCalls.push(`${verb} ${v1.KeepSnapshotRequest.decode(request).snapshot}`);
+      return endWith(stream, EXPIRED);
+    }
     if (path.endsWith('/Scan') || path.endsWith('/GetOutcome')) {
       if (path.endsWith('/Scan')) this.scans.push(v1.ScanRequest.decode(request));
       const header = headers['fulcrum-call-bin'];

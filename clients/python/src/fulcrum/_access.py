@@ -1,5 +1,6 @@
 """What all requests of one handle share: its client, keyspace, codec and session."""
 
+from datetime import timedelta
 from typing import Any, Protocol
 
 from fulcrum import _wire as wire
@@ -41,7 +42,7 @@ class Access:
         if "level" in options and "max_stale" in options:
             raise InvalidError("a read has either `level` or `max_stale`; it was not sent; omit one")
         accept = options.get("accept", ())
-        if isinstance(accept, str | int | float):
+        if isinstance(accept, str | int | float | timedelta):
             raise TypeError(f"`accept` must be a list of levels; write [{accept!r}]")
 
         level = options.get("level", options.get("max_stale"))

@@ -7,15 +7,17 @@ from typing import Any, Concatenate, Self, overload
 from fulcrum import _wire as wire
 from fulcrum._access import Access, Handle
 from fulcrum._codecs import BYTES, Codec, M, V, codec_of
-from fulcrum._core import Core, Retries
+from fulcrum._core import Core, Retries, may_have_applied
 from fulcrum._keyspace import Keyspace
+from fulcrum._own_snapshot import release_pauses
 from fulcrum._runtime import Opening, Pending
 from fulcrum._scope import OuterCall
 from fulcrum._settings import Credentials, File, Tls, addresses_of
 from fulcrum._snapshot import Snapshot, begin
-from fulcrum._transaction import Transaction, has_committed, look_up, run_attempts
+from fulcrum._transaction import Transaction, appended_keys_of, has_committed, look_up, run_attempts
 from fulcrum._transactional import Transactional, TransactionalMethod, wrap_transactional
-from fulcrum._wire import Seconds
+from fulcrum._wire import Duration, Seconds
+from fulcrum._writes import look_up_write
 from fulcrum.errors import FulcrumError, InvalidError, UnknownOutcomeError
 from fulcrum.v1 import admin_pb2 as admin
 
@@ -85,7 +87,13 @@ class Client:
     async def drop_keyspace(self, name: str) -> None:
         """Drops a keyspace with all its data. After the timeout, raises `UnavailableError` or `UnknownOutcomeError`."""
         request = admin.DropKeyspaceRequest(name=self.keyspace(name).name)
-        await self._core.call(wire.DROP_KEYSPACE, request, Retries(self._core.deadline(), may_repeat=False))
+        try:
+            await self._core.call(wire.DROP_KEYSPACE, request, Retries(self._core.deadline(), may_repeat=False))
+        except BaseException as error:
+            if may_have_applied(error):
+                self._core.note_range(name)
+            raise
+        self._core.note_range(name)
 
     async def transact[T](self, function: Callable[[Transaction], Awaitable[T]], *, timeout: Seconds = None) -> T:
         """Runs `function` in a strictly serializable transaction, and returns its result after the commit.
@@ -122,14 +130,19 @@ class Client:
         return call
 
     async def outcome(self, error: UnknownOutcomeError) -> bool | None:
-        """Returns whether the transaction of `error` has committed, or `None` if that is still unknown.
+        """Returns whether the transaction or the write of `error` was applied, or `None` if that is still unknown.
 
-        The lookup aborts a transaction that is undecided. Other writes have no lookup. Raises `UnavailableError` after
-        the timeout.
+        The lookup aborts a transaction that is undecided. A write that has not arrived can still be applied, so its
+        result is `None`. Batches, range deletes, locks and `leaderless` writes have no lookup, and also give `None`.
+        The lookup also sets `error.appended_keys`. Raises `UnavailableError` after the timeout.
         """
+        if error._write:
+            return await look_up_write(self._core, error._write, error)
         if not error._commit:
             return None
-        return has_committed(await look_up(self._core, error._commit, error._sessions, Retries(self._core.deadline())))
+        outcome = await look_up(self._core, error._commit, error._sessions, Retries(self._core.deadline()))
+        error.appended_keys = appended_keys_of(error._commit, outcome)
+        return has_committed(outcome)
 
     def snapshot(
         self, *keyspaces: Handle[Any] | str, keep_history: bool = False, timeout: Seconds = None
@@ -144,8 +157,12 @@ class Client:
         return Opening(lambda: begin(self._core, keyspaces, keep_history, timeout))
 
     async def close(self) -> None:
-        """Closes the connections. Leases, locks and snapshots that were not released expire. Raises nothing."""
-        self._core.close()
+        """Closes the connections and mirrors. Unreleased leases, locks and snapshots expire. Raises nothing."""
+        try:
+            for pause in release_pauses(self._core):
+                await asyncio.sleep(pause)
+        finally:
+            self._core.close()
         # The event loop closes the sockets in its next iterations.
         await asyncio.sleep(0.001)
 
@@ -163,7 +180,7 @@ class Client:
 def connect(
     routers: str | Sequence[str] | None = None,
     *,
-    timeout: float = 10,
+    timeout: Duration = 10,
     tls: Tls | None = None,
     token: str | Callable[[], str] = "",
     token_file: File | None = None,
@@ -171,9 +188,9 @@ def connect(
 ) -> Client:
     """Creates a client of routers such as `"r1:7400,r2:7400"`. Its first call connects, so it needs no cluster yet.
 
-    `timeout` is the default time limit of each call with its retries, in seconds. `token` can be a cheap function that
-    returns the current token. The client notices a changed `token_file`. Without `tls`, sending a token to other
-    machines needs `token_in_clear`.
+    `timeout` is the default time limit of each call with its retries. `token` can be a cheap function that returns
+    the current token. The client notices a changed `token_file`. Without `tls`, sending a token to other machines
+    needs `token_in_clear`.
 
     The defaults are in `FULCRUM_ROUTER` (or else `127.0.0.1:7400`), `FULCRUM_TOKEN_FILE` (or else `FULCRUM_TOKEN`), and
     `FULCRUM_TLS_CA`, `_CERT`, `_KEY` and `_SERVER_NAME`.

@@ -5,8 +5,8 @@ import math
 import random
 import sys
 from collections import defaultdict
-from collections.abc import AsyncGenerator, Awaitable, Callable
-from typing import NoReturn
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from typing import TYPE_CHECKING, NoReturn
 
 from google.protobuf.message import Message
 
@@ -15,12 +15,16 @@ from fulcrum._history import ANSWERED, NO_RESPONSE, History, State, state_after
 from fulcrum._pipeline import Router
 from fulcrum._routers import Choice, Routers
 from fulcrum._runtime import Closing, forget_closed_loops, now, on_loop, sleep, spawn
+from fulcrum._scanned import NO_END, Span, span_of
 from fulcrum._session import Session
 from fulcrum._settings import Address, Credentials
 from fulcrum._threads import background_loop, started_loop
 from fulcrum._wire import AWAIT_LOCK, SCAN, WATCH, Method, R, Seconds, seconds
 from fulcrum.errors import FulcrumError, InvalidError, UnavailableError, UnknownOutcomeError
 from fulcrum.v1 import kv_pb2 as kv
+
+if TYPE_CHECKING:
+    from fulcrum._follower import Follower
 
 FIRST_PAUSE = 0.005
 LONGEST_PAUSE = 0.2
@@ -43,6 +47,11 @@ BatchResponse = kv.BatchGetResponse | kv.BatchWriteResponse
 def backoff(failures: int) -> float:
     """The pause before the next attempt. It is random, so that clients do not retry together."""
     return min(FIRST_PAUSE * 2.0 ** min(failures - 1, 10), LONGEST_PAUSE) * random.uniform(0.5, 1)
+
+
+def may_have_applied(error: BaseException) -> bool:
+    """Whether a write that has ended with this exception, such as a cancellation, may have changed something."""
+    return not (isinstance(error, FulcrumError) and error.nothing_applied)
 
 
 class Retries:
@@ -123,6 +132,7 @@ class Core:
 
     def __init__(self, addresses: list[Address], credentials: Credentials, timeout: float) -> None:
         self.sessions: defaultdict[str, Session] = defaultdict(Session)
+        self.mirrors: defaultdict[str, set[Follower]] = defaultdict(set)
         self._credentials = credentials
         self._timeout = timeout
         self._is_closed = False
@@ -131,6 +141,25 @@ class Core:
 
     def deadline(self, timeout: Seconds = None) -> float:
         return now() + (self._timeout if timeout is None else seconds("timeout", timeout))
+
+    def note_writes(self, keyspace: str, keys: Iterable[bytes]) -> None:
+        """Tells the mirrors of writes that may have been applied. It must precede the return of the call."""
+        if followers := self.mirrors.get(keyspace):
+            written = list(keys)
+            for follower in list(followers):
+                follower.note_writes(written)
+
+    def note_range(self, keyspace: str, span: Span = (b"", NO_END)) -> None:
+        """The same for a range delete or a dropped keyspace."""
+        for follower in list(self.mirrors.get(keyspace, ())):
+            follower.note_range(*span)
+
+    def note_append(self, keyspace: str, prefix: bytes, suffix: bytes) -> None:
+        """The same for an append. While its suffix is unknown, any key of the prefix can be the new one."""
+        if suffix:
+            self.note_writes(keyspace, (prefix + suffix,))
+        else:
+            self.note_range(keyspace, span_of(prefix, b"", b""))
 
     def _routers(self) -> Routers:
         if self._is_closed:
@@ -283,6 +312,9 @@ class Core:
     def close(self) -> None:
         """Never waits, so a finalizer can call it."""
         self._is_closed = True
+        for followers in list(self.mirrors.values()):
+            for follower in list(followers):
+                follower.end()
         loops, self._loops = self._loops, {}
         for routers in list(loops.values()):
             routers.close()

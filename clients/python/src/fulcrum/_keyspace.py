@@ -1,6 +1,7 @@
 """The calls on one keyspace. `_sync` derives the synchronous calls from these."""
 
 import enum
+import functools
 import inspect
 import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
@@ -9,20 +10,32 @@ from typing import Any, Final, TypeVar, Unpack, overload
 from fulcrum import _reads as reads, _wire as wire, errors
 from fulcrum._access import Access
 from fulcrum._codecs import Codec, M, V, codec_of
-from fulcrum._core import Retries
+from fulcrum._core import Retries, may_have_applied
 from fulcrum._history import History
 from fulcrum._keys import OMITTED, Key, encode_key, encode_keys
 from fulcrum._lease import DEFAULT_TTL, Claim, Lease, Lock, acquire, get_lock, holder_name, limit_if_nested, try_acquire
-from fulcrum._results import Batch, Counter, Deleted, Entry, HeldLock, Row, Written, held_lock_of, receipt_of
-from fulcrum._runtime import Opening, Pending, deferred, now
+from fulcrum._mirror import DEFAULT_MAX_BYTES, Mirror, load
+from fulcrum._results import Appended, Batch, Counter, Deleted, Entry, HeldLock, Row, Written, held_lock_of, receipt_of
+from fulcrum._runtime import Closing, Opening, Pending, deferred, now
+from fulcrum._scanned import span_of
 from fulcrum._scans import Cursor, Scan, stream_pages
 from fulcrum._scope import check_outside_transaction
 from fulcrum._session import Session
 from fulcrum._snapshot import Snapshot
 from fulcrum._updates import Update, touch, until_unchanged
-from fulcrum._watch import STALL_TIMEOUT, Watch
-from fulcrum._wire import BatchOptions, Data, ReadOptions, ScanOptions, Seconds, WriteOptions, ttl_ms
-from fulcrum._writes import Replacement, replace, store, write_many, write_one
+from fulcrum._watch import STALL_TIMEOUT, Watch, follow
+from fulcrum._wire import (
+    BatchOptions,
+    Condition,
+    Data,
+    Duration,
+    ReadOptions,
+    ScanOptions,
+    Seconds,
+    WriteOptions,
+    ttl_ms,
+)
+from fulcrum._writes import Replacement, append, append_many, replace, store, write_many, write_one
 from fulcrum.v1 import kv_pb2 as kv, types_pb2 as pb
 
 K = TypeVar("K", bound=Key)
@@ -39,7 +52,7 @@ DELETE_KEY: Final = DeleteKey.DELETE_KEY
 
 
 class Keyspace[V = bytes]:
-    """A handle of a keyspace, whose `codec` converts the values. Times are in seconds.
+    """A handle of a keyspace, whose `codec` converts the values. A duration is seconds or a `timedelta`.
 
     A key is a tuple such as `("order", partition(customer), 7)`, bytes, or text that is encoded as UTF-8.
     Inside a transaction's function, the writes of a handle raise `InvalidError`. See `fulcrum.outside_transaction`.
@@ -151,22 +164,84 @@ class Keyspace[V = bytes]:
         return deferred(name, start)
 
     async def increment(
-        self, key: Key, by: int = 1, *, ttl: Seconds = None, at_least: int | None = None, timeout: Seconds = None
+        self,
+        key: Key,
+        by: int = 1,
+        *,
+        ttl: Seconds = None,
+        at_least: int | None = None,
+        at_most: int | None = None,
+        timeout: Seconds = None,
     ) -> Counter:
         """Adds to a counter, and returns its new value. A key without a value counts as 0.
 
         `ttl` applies only if the increment creates the key. Raises `ConditionFailedError` for a result below
-        `at_least`, `InvalidError` with `NOT_INCREMENTED` if the value is no counter, and the errors of `put`.
+        `at_least` or above `at_most`. The result and that error have the counter's `expires_at_ms`. Also raises
+        `InvalidError` with `NOT_INCREMENTED` if the value is no counter, and the errors of `put`.
         """
         check_outside_transaction()
-        request = kv.IncrementRequest(keyspace=self.name, key=encode_key(key), **wire.increment(by, ttl, at_least))
+        step = wire.increment(by, ttl, at_least, at_most)
+        request = kv.IncrementRequest(keyspace=self.name, key=encode_key(key), **step)
         response = await write_one(self._access, wire.INCREMENT, request, self._core.deadline(timeout), History())
 
         counter = Counter(response.outcome.incremented.value)
         counter._receipt = response.receipt
+        counter.expires_at_ms = response.outcome.incremented.expires_at_ms or None
         return counter
 
-    async def touch(self, key: Key, ttl: float, *, timeout: Seconds = None) -> bool:
+    @overload
+    def append(
+        self: Keyspace[bytes], prefix: Key, value: Data, *, ttl: Seconds = None, timeout: Seconds = None
+    ) -> Pending[Appended]: ...
+    @overload
+    def append(self, prefix: Key, value: V, *, ttl: Seconds = None, timeout: Seconds = None) -> Pending[Appended]: ...
+    def append(self, prefix: Key, value: Any, *, ttl: Seconds = None, timeout: Seconds = None) -> Pending[Appended]:
+        """Stores a value under the prefix and one more integer part, which the group chooses. The result has the `key`.
+
+        A reader that has seen an appended key never finds a new one before it. Raises `InvalidError` for a prefix
+        without a whole partition key, and with `NOT_IN_MODE` for a `leaderless` keyspace. Raises the errors of `put`.
+        """
+        data = self.codec.encode(value)
+        request = kv.AppendRequest(keyspace=self.name, prefix=encode_key(prefix), value=data, ttl_ms=ttl_ms(ttl))
+        return self._write("Keyspace.append", append, request, timeout)
+
+    @overload
+    def append_many(
+        self: Keyspace[bytes], prefix: Key, values: Iterable[Data], *, ttl: Seconds = None, timeout: Seconds = None
+    ) -> Pending[Batch[bytes]]: ...
+    @overload
+    def append_many(
+        self, prefix: Key, values: Iterable[V], *, ttl: Seconds = None, timeout: Seconds = None
+    ) -> Pending[Batch[bytes]]: ...
+    def append_many(
+        self, prefix: Key, values: Iterable[Any], *, ttl: Seconds = None, timeout: Seconds = None
+    ) -> Pending[Batch[bytes]]:
+        """Appends any number of values in order, and returns their keys. It is not atomic.
+
+        Above 1,024 values or 900 KiB, the call needs several requests, and a failure stops the later ones. Raises
+        `BatchError` with `appended_keys` if an earlier request has succeeded, and otherwise the errors of `append`.
+        """
+        if isinstance(values, str | bytes | Mapping):
+            raise TypeError(f"`values` must be a list, but a {type(values).__name__} is one value; use `append`")
+
+        key = encode_key(prefix)
+        expiry = ttl_ms(ttl)
+        writes = [pb.Write(key=key, append={"value": self.codec.encode(value), "ttl_ms": expiry}) for value in values]
+        return self._write("Keyspace.append_many", append_many, writes, timeout)
+
+    async def follow(self, prefix: Key, *, after: Key | None = None) -> AsyncGenerator[Row[V]]:
+        """Yields the stored rows of a feed after the key `after`, and then each new row. It never ends.
+
+        The call skips deletes, and each key that is not above the last one. Raises `InvalidError` if `after` lies
+        outside the prefix, or at a key that is longer than those of its appends. Raises the errors of `Watch.poll`
+        except `CompactedError`. After `UnavailableError`, follow again after the last key.
+        """
+        async with Closing(follow(self._access, encode_key(prefix), after)) as messages:
+            async for rows in messages:
+                for row in rows:
+                    yield row
+
+    async def touch(self, key: Key, ttl: Duration, *, timeout: Seconds = None) -> bool:
         """Makes a value live for at least `ttl` more, and returns whether the key has a value.
 
         It never shortens an expiry, and leaves a value without one alone. It writes the value again, so the version
@@ -234,22 +309,36 @@ class Keyspace[V = bytes]:
         self: Keyspace[bytes],
         values: Mapping[K, Data],
         *,
+        conditions: Mapping[K, Condition] = OMITTED,
         ttl: Seconds = None,
         keep_expiry: bool = False,
         timeout: Seconds = None,
     ) -> Pending[Batch[int]]: ...
     @overload
     def put_many(
-        self, values: Mapping[K, V], *, ttl: Seconds = None, keep_expiry: bool = False, timeout: Seconds = None
+        self,
+        values: Mapping[K, V],
+        *,
+        conditions: Mapping[K, Condition] = OMITTED,
+        ttl: Seconds = None,
+        keep_expiry: bool = False,
+        timeout: Seconds = None,
     ) -> Pending[Batch[int]]: ...
     def put_many(
-        self, values: Mapping[K, Any], *, ttl: Seconds = None, keep_expiry: bool = False, timeout: Seconds = None
+        self,
+        values: Mapping[K, Any],
+        *,
+        conditions: Mapping[K, Condition] = OMITTED,
+        ttl: Seconds = None,
+        keep_expiry: bool = False,
+        timeout: Seconds = None,
     ) -> Pending[Batch[int]]:
         """Puts any number of keys, and returns their versions. It is not atomic.
 
-        Without `ttl` or `keep_expiry`, the values never expire, as for `put`.
+        Without `ttl` or `keep_expiry`, the values never expire, as for `put`. `conditions` gives some or all keys a
+        condition of their own, as in `{key: {"if_version": 7}}`.
 
-        Raises `BatchError` if some writes fail, and the errors of `put`.
+        Raises `BatchError` if some writes fail or their conditions do not hold, and the errors of `put`.
         """
         if not isinstance(values, Mapping):
             raise TypeError(f"`values` must be a dict of keys and values, not {type(values).__name__}")
@@ -265,6 +354,8 @@ class Keyspace[V = bytes]:
             write.put.value = encode(value)
             if has_expiry:
                 write.put.MergeFrom(expiry)
+        if conditions is not OMITTED:
+            wire.attach_conditions(request.writes, conditions, encode)
         return self._write("Keyspace.put_many", write_many, request, timeout)
 
     def delete_many(self, keys: Iterable[Key], *, timeout: Seconds = None) -> Pending[Batch[int]]:
@@ -280,7 +371,7 @@ class Keyspace[V = bytes]:
         one group. The iteration raises `UnavailableError` if a page does not arrive in time. It raises `InvalidError`
         for a bound outside the prefix, and with `NOT_WHOLE` if the next page could show a part of a transaction.
         """
-        return Scan(self._access, encode_key(prefix), options)
+        return Scan(functools.partial(Cursor, self._access, encode_key(prefix), options))
 
     async def count(self, prefix: Key = b"", **options: Unpack[ScanOptions]) -> int:
         """Counts the keys that `scan` would yield. Raises the errors of `scan`."""
@@ -301,7 +392,8 @@ class Keyspace[V = bytes]:
     ) -> Deleted:
         """Deletes each key of a range that existed at the start of the call and was not written since.
 
-        The call is not atomic, and is safe to repeat. The whole keyspace needs `all`. `timeout` applies to each page.
+        The call is not atomic, and is safe to repeat. Except in `leaderless`, it spares what is written after its first
+        page. A repeated call does not. The whole keyspace needs `all`. `timeout` applies to each page.
 
         Raises `InvalidError` for an empty prefix or bound, and for a bound outside the prefix. After the timeout,
         raises `UnavailableError`, or `UnknownOutcomeError` if some keys may have been deleted.
@@ -318,13 +410,17 @@ class Keyspace[V = bytes]:
             setattr(request, name, encoded)
 
         total = Deleted(0, 0, [])
+        span = span_of(request.prefix, request.start, request.end)
         try:
             async for page in stream_pages(self._access, wire.DELETE_RANGE, request, timeout, History()):
+                self._core.note_range(self.name, span)
                 receipts = [receipt_of(receipt) for receipt in page.receipts]
                 total = Deleted(total.deleted + page.deleted, total.skipped + page.skipped, receipts)
-        except errors.FulcrumError as error:
+        except BaseException as error:
+            if may_have_applied(error) or request.resume_token:
+                self._core.note_range(self.name, span)
             # A page that counts 0 keys can be the retry of one whose response was lost.
-            if not request.resume_token:
+            if not (request.resume_token and isinstance(error, errors.FulcrumError)):
                 raise
             reason = f"the range delete stopped after at least {total.deleted} keys ({error.code}); repeat the call"
             raise errors.UnknownOutcomeError(reason) from error
@@ -369,7 +465,28 @@ class Keyspace[V = bytes]:
         )
         return Watch(self._core, request, resume_token or "", self.codec, wire.flag("progress", progress))
 
-    def lease(self, ttl: float = DEFAULT_TTL) -> Lease:
+    def mirror(
+        self,
+        prefix: Key = b"",
+        *,
+        max_stale: Duration,
+        if_unreachable: Seconds = None,
+        max_bytes: int = DEFAULT_MAX_BYTES,
+        timeout: Seconds = None,
+    ) -> Opening[Mirror[V]]:
+        """Loads a prefix into memory, and follows it. Its reads are at most `max_stale` old, which is at least 1 s.
+
+        If no router can serve a read, `if_unreachable` allows an answer of up to that age, with `lowered` in its
+        receipt. Each key counts towards `max_bytes` with its bytes, those of its value, and 100. A mirror that outgrows
+        the limit frees its memory, logs a warning, and sends all reads to a router. `timeout` applies to each page.
+
+        Raises `InvalidError` if the prefix exceeds `max_bytes`, and with `NOT_IN_MODE` for a `leaderless` keyspace.
+        Raises `UnavailableError` after the timeout.
+        """
+        encoded = encode_key(prefix)
+        return Opening(lambda: load(self._access, encoded, max_stale, if_unreachable, max_bytes, timeout))
+
+    def lease(self, ttl: Duration = DEFAULT_TTL) -> Lease:
         """Returns a lease: keys that the client renews, and that expire `ttl` after it stops.
 
         Raises `InvalidError` unless `ttl` is between 5 and 600 s.
@@ -381,7 +498,7 @@ class Keyspace[V = bytes]:
         key: Key,
         *,
         value: Any = OMITTED,
-        ttl: float = DEFAULT_TTL,
+        ttl: Duration = DEFAULT_TTL,
         timeout: Seconds = None,
         holder: str | None = None,
     ) -> Opening[Lock]:
@@ -402,7 +519,7 @@ class Keyspace[V = bytes]:
         return Opening(lambda: limit_if_nested(self._access, claim.key, wait) if timeout is None else wait(limit))
 
     def try_lock(
-        self, key: Key, *, value: Any = OMITTED, ttl: float = DEFAULT_TTL, holder: str | None = None
+        self, key: Key, *, value: Any = OMITTED, ttl: Duration = DEFAULT_TTL, holder: str | None = None
     ) -> Pending[Lock | None]:
         """Takes a lock if it is free, ahead of any waiting clients. Otherwise returns `None`.
 

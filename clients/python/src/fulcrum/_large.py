@@ -141,7 +141,7 @@ class LargeValues:
 
     def apply(self, writes: list[pb.Write]) -> list[pb.WriteOutcome]:
         """Sends writes of one partition key in their order, in as few log entries as possible."""
-        outcomes = []
+        outcomes: list[pb.WriteOutcome] = []
         for part in wire.batches([write.ByteSize() for write in writes]):
             outcomes += run(write_entry(self._access, writes[part], self._access.core.deadline(None)))
         return outcomes

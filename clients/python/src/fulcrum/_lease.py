@@ -18,7 +18,7 @@ from fulcrum._history import History
 from fulcrum._keys import Key, encode_key, shown
 from fulcrum._results import HeldLock, Written, held_lock_of
 from fulcrum._runtime import Pending, cancel, deferred, detach, now, spawn
-from fulcrum._wire import AWAIT_LOCK, BATCH_MAX, BATCH_WRITE, Condition, Seconds, ttl_ms
+from fulcrum._wire import AWAIT_LOCK, BATCH_MAX, BATCH_WRITE, Condition, Duration, Seconds, ttl_ms
 from fulcrum._writes import send, store
 from fulcrum.errors import FulcrumError, InvalidError, LeaseLostError, UnavailableError
 from fulcrum.v1 import kv_pb2 as kv, types_pb2 as pb
@@ -51,8 +51,9 @@ class Lease:
     The event loop of the first put renews the keys. The lease is lost if that loop ends.
     """
 
-    def __init__(self, access: Access, ttl: float) -> None:
-        if wire.seconds("ttl", ttl) < TTL_MIN:
+    def __init__(self, access: Access, ttl: Duration) -> None:
+        ttl = wire.seconds("ttl", ttl)
+        if ttl < TTL_MIN:
             raise InvalidError(f"a lease of {ttl:g} s would not outlast a failover; use at least {TTL_MIN:g} s")
         if ttl > TTL_MAX:
             raise InvalidError(f"a lease of {ttl:g} s is too long; use at most {TTL_MAX:g} s")
@@ -337,7 +338,7 @@ async def try_acquire(lock: Lock, claim: Claim) -> Lock | None:
     return lock if is_acquired else None
 
 
-async def acquire(access: Access, claim: Claim, ttl: float, timeout: float) -> Lock:
+async def acquire(access: Access, claim: Claim, ttl: Duration, timeout: float) -> Lock:
     """Waits in the queue of the lock, and takes it. After a failed attempt, the client queues again."""
     request = kv.AwaitLockRequest(keyspace=access.name, name=claim.key)
     deadline = now() + timeout

@@ -8,6 +8,7 @@ from fulcrum import _wire as wire
 from fulcrum._access import Access
 from fulcrum._core import Retries
 from fulcrum._history import History
+from fulcrum._own_snapshot import OwnSnapshot
 from fulcrum._results import Batch, Entry, Row, values_of
 from fulcrum._scope import current_scope
 from fulcrum.errors import InvalidError
@@ -40,12 +41,17 @@ def _observe(access: Access, receipts: Sequence[pb.Receipt], options: wire.ReadO
 class _Progress:
     """What a batch has read at one moment. The first response names that moment, and keeps the later ones whole."""
 
-    def __init__(self, keys: list[bytes]) -> None:
+    def __init__(self, access: Access, keys: list[bytes]) -> None:
         self.pending = deque[Sequence[int]](range(len(keys))[part] for part in wire.batches(list(map(len, keys))))
         """The positions of the keys of each remaining request."""
         self.rows: dict[int, Row[Any]] = {}
         self.receipts: list[pb.Receipt] = []
         self.moment = b""
+        self.snapshot = OwnSnapshot(access.core)
+
+    def restart(self, access: Access, keys: list[bytes]) -> _Progress:
+        self.snapshot.end()
+        return _Progress(access, keys)
 
 
 async def find_many(access: Access, keys: list[bytes], options: wire.BatchOptions) -> Batch[Row[Any] | None]:
@@ -59,26 +65,29 @@ async def get_many(access: Access, keys: list[bytes], options: wire.BatchOptions
         scope.plain_reads.keys.update((access.name, key) for key in keys)
     history = History()
     failures = Retries(deadline, None, access.session)
-    progress = _Progress(keys)
+    progress = _Progress(access, keys)
     lost_moments = 0
 
-    while progress.pending:
-        retries = Retries(deadline, None, access.session, history)
-        try:
-            failure = await _read_part(access, keys, options, progress, retries)
-        except InvalidError as rejection:
-            # A keyspace's first transaction ends a moment without a snapshot. The next attempt gets a snapshot.
-            if rejection.code != "NOT_WHOLE" or not progress.moment or lost_moments:
-                raise
-            lost_moments += 1
-            progress = _Progress(keys)
-            continue
+    try:
+        while progress.pending:
+            retries = Retries(deadline, None, access.session, history)
+            try:
+                failure = await _read_part(access, keys, options, progress, retries)
+            except InvalidError as rejection:
+                # In 0.2.0, a keyspace's first transaction ends a moment without a snapshot. A retry gets a snapshot.
+                if rejection.code != "NOT_WHOLE" or not progress.moment or lost_moments:
+                    raise
+                lost_moments += 1
+                progress = progress.restart(access, keys)
+                continue
 
-        if failure:
-            await failures.after(wire.error_of(failure))
-            # The moment can lack a group that has failed, so a whole batch starts again.
-            if all(receipt.whole for receipt in progress.receipts):
-                progress = _Progress(keys)
+            if failure:
+                await failures.after(wire.error_of(failure))
+                # The moment can lack a group that has failed, so a whole batch starts again.
+                if all(receipt.whole for receipt in progress.receipts):
+                    progress = progress.restart(access, keys)
+    finally:
+        progress.snapshot.end()
     return Batch([progress.rows[position] for position in range(len(keys))], progress.receipts)
 
 
@@ -86,6 +95,7 @@ async def _read_part(
     access: Access, keys: list[bytes], options: wire.BatchOptions, progress: _Progress, retries: Retries
 ) -> pb.Error | None:
     """Sends the next request. Keys without a result stay pending. Returns their error, unless they only did not fit."""
+    progress.snapshot.keep_if_due()
     positions = progress.pending.popleft()
     asked = [keys[position] for position in positions]
     read = access.read_options(options, wire.BatchOptions.__optional_keys__)
@@ -94,6 +104,7 @@ async def _read_part(
     )
     response = await access.core.call(wire.BATCH_GET, request, retries)
     progress.moment = progress.moment or response.moment
+    progress.snapshot.observe(response.snapshot)
     progress.receipts += response.receipts
     _observe(access, response.receipts, options)
     access.session.forget_contexts(asked)

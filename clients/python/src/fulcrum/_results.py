@@ -1,5 +1,7 @@
 """Results of calls. They keep the messages of the response, and decode a field only when it is used."""
 
+import copy
+import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, TypeVar
@@ -27,9 +29,9 @@ class Receipt:
     staleness: float | None
     """Upper bound of the staleness of a read in seconds, or `None` if the replica could not prove one."""
     basis: str | None
-    """The proof of `staleness`, for example `lease`."""
+    """The proof of `staleness`, for example `lease` or `mirror`."""
     replica: int
-    """The shard-node that answered."""
+    """The shard-node that answered, or 0 for a mirror."""
     zone: str | None
     """The zone of that shard-node, if it has one."""
     acknowledged_by: list[int]
@@ -42,7 +44,12 @@ class Receipt:
     """All fields of the API reference."""
 
 
-def receipt_of(message: pb.Receipt) -> Receipt:
+def receipt_of(message: pb.Receipt, age: float | None = None) -> Receipt:
+    """The reads of a mirror share one message. Each has its own `age`."""
+    if age is not None:
+        message = copy.deepcopy(message)
+        message.staleness_us = math.ceil(max(age, 0) * 1e6)
+
     def name(level: pb.Consistency) -> str | None:
         return f"bounded:{level.bounded_ms}ms" if level.HasField("bounded_ms") else level.WhichOneof("level")
 
@@ -176,11 +183,12 @@ def rows_of(page: kv.ScanPage, codec: Codec[V]) -> list[Row[V]]:
 
 class _WithReceipt:
     _receipt: pb.Receipt
+    _age: float | None = None
 
     @property
     def receipt(self) -> Receipt:
         """The receipt of the response."""
-        return receipt_of(self._receipt)
+        return receipt_of(self._receipt, self._age)
 
 
 class Entry(Row[V], _WithReceipt):
@@ -189,6 +197,9 @@ class Entry(Row[V], _WithReceipt):
 
 class Counter(int, _WithReceipt):
     """The value of a counter after an increment."""
+
+    expires_at_ms: int | None = None
+    """The expiry in milliseconds since the Unix epoch, or `None` if the counter has no time to live."""
 
 
 @dataclass
@@ -206,17 +217,27 @@ class Written(_WithReceipt):
     _receipt: pb.Receipt = field(repr=False)
 
 
+@dataclass
+class Appended(Written):
+    """The result of an append."""
+
+    key: bytes
+    """The prefix, followed by the integer part that the group has chosen."""
+
+
 class Batch(list[T]):
     """A list of results."""
 
+    _age: float | None = None
+
     def __init__(self, items: Iterable[T] = (), receipts: Iterable[pb.Receipt] = ()) -> None:
-        super().__init__(items)
+        self += items
         self._receipts = list(receipts)
 
     @property
     def receipts(self) -> list[Receipt]:
         """The receipts of the groups that answered."""
-        return [receipt_of(receipt) for receipt in self._receipts]
+        return [receipt_of(receipt, self._age) for receipt in self._receipts]
 
 
 @dataclass(frozen=True)

@@ -140,7 +140,7 @@ class Opening[Resource: contextlib.AbstractAsyncContextManager[Any]]:
 
     def __del__(self) -> None:
         if not self._was_started:
-            warnings.warn("a lock or snapshot was never taken; use `await` or `async with`", RuntimeWarning, 2)
+            warnings.warn("a lock, snapshot or mirror was never taken; use `await` or `async with`", RuntimeWarning, 2)
 
     def __await__(self) -> Generator[Any, None, Resource]:
         return self.start().__await__()

@@ -1,5 +1,9 @@
 """What the scans of one attempt have found. A scan asks only for keys that no earlier scan has covered."""
 
+import contextlib
+
+from fulcrum._keys import decode_key, encode_key, shown
+from fulcrum.errors import InvalidError
 from fulcrum.v1 import transactions_pb2 as txn
 
 Span = tuple[bytes, bytes]
@@ -21,6 +25,23 @@ def span_of(prefix: bytes, start: bytes, end: bytes) -> Span:
     stem = prefix.rstrip(b"\xff")
     after_prefix = stem[:-1] + bytes([stem[-1] + 1]) if stem else NO_END
     return _overlap((prefix, after_prefix), (start, end or NO_END))
+
+
+def check_bounds(prefix: bytes, start: bytes, end: bytes) -> None:
+    """Rejects the bounds that a router would reject. The end can lie just after the prefix."""
+    open_ends = [b"", span_of(prefix, b"", b"")[1]]
+    if end:
+        with contextlib.suppress(InvalidError, TypeError):
+            *parts, last = decode_key(prefix)
+            open_ends.append(encode_key((*parts, last + 1)))
+
+    for bound in start, b"" if end in open_ends else end:
+        if bound and not bound.startswith(prefix):
+            outside = f"the bound {shown(bound)} lies outside the prefix {shown(prefix)}"
+            raise InvalidError(f"{outside}; nothing was read; pass a whole key that begins with the prefix")
+    if end and start > end:
+        reason = f"the start {shown(start)} is greater than the end {shown(end)}"
+        raise InvalidError(f"{reason}; nothing was read; the start is the lower bound, also in reverse")
 
 
 def through(span: Span, last: bytes, reverse: bool) -> Span:

@@ -1,13 +1,13 @@
 """Scans, and the paging of any range."""
 
-import functools
-from collections.abc import AsyncGenerator, Iterable
-from typing import Any
+from collections.abc import AsyncGenerator, Callable, Iterable
+from typing import Any, Self
 
 from fulcrum import _wire as wire
 from fulcrum._access import Access
 from fulcrum._core import Retries
 from fulcrum._history import History
+from fulcrum._own_snapshot import OwnSnapshot
 from fulcrum._results import Batch, Row, rows_of
 from fulcrum._runtime import Closing, now, on_loop
 from fulcrum._scanned import Span, span_of, through
@@ -20,27 +20,28 @@ RangeRequest = kv.ScanRequest | kv.DeleteRangeRequest
 class Scan[V = bytes]:
     """The rows of a range. Each iteration reads them again, and resumes after failures."""
 
-    def __init__(self, access: Access, prefix: bytes, options: wire.ScanOptions) -> None:
-        self._begin = functools.partial(Cursor, access, prefix, options)
-        self._begin()  # Checks the options.
+    def __init__(self, begin: Callable[[], Cursor]) -> None:
+        self._begin = begin
+        begin()  # Checks the options.
 
     async def __aiter__(self) -> AsyncGenerator[Row[V]]:
-        cursor = self._begin()
-        async for page in cursor.pages():
-            for row in cursor.rows(page):
-                yield row
+        with self._begin() as cursor:
+            async for page in cursor.pages():
+                for row in cursor.rows(page):
+                    yield row
 
     async def pages(self) -> AsyncGenerator[Batch[Row[V]]]:
         """Yields lists of rows with their receipts. A page can be empty. Raises the errors of `Keyspace.scan`."""
-        cursor = self._begin()
-        async for page in cursor.pages():
-            if page:
-                cursor.note_through(page[-1])
-            yield page
+        with self._begin() as cursor:
+            async for page in cursor.pages():
+                yield cursor.take_page(page)
 
 
 class Cursor:
-    """One pass over a range. It tells an enclosing transaction how much of the range the application has received."""
+    """One pass over a range. It tells an enclosing transaction how much of the range the application has received.
+
+    The end of its `with` block releases the snapshot of a pass that has failed or was abandoned.
+    """
 
     def __init__(self, access: Access, prefix: bytes, options: wire.ScanOptions) -> None:
         read = access.read_options(options, wire.ScanOptions.__optional_keys__)
@@ -52,11 +53,19 @@ class Cursor:
         self._access = access
         self._timeout = options.get("timeout")
         self._span = span_of(prefix, start, end)
+        self._snapshot = OwnSnapshot(access.core)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._snapshot.end()
 
     async def count(self) -> int:
         self._request.count_only = True
         self._note(self._span)
-        return sum([page.count async for page in self._responses()])
+        with self:
+            return sum([page.count async for page in self._responses()])
 
     async def pages(self) -> AsyncGenerator[Batch[Row[Any]]]:
         async for page in self._responses():
@@ -66,9 +75,15 @@ class Cursor:
 
     def rows[V](self, page: list[Row[V]]) -> Iterable[Row[V]]:
         """Notes each row when the application takes it, because it may not take the next one."""
-        return map(self.note_through, page) if current_scope() else page
+        rows = self._snapshot.keep_during(page) if self._snapshot.token else page
+        return map(self._note_through, rows) if current_scope() else rows
 
-    def note_through[V](self, row: Row[V]) -> Row[V]:
+    def take_page[V](self, page: Batch[Row[V]]) -> Batch[Row[V]]:
+        if page:
+            self._note_through(page[-1])
+        return page
+
+    def _note_through[V](self, row: Row[V]) -> Row[V]:
         self._note(through(self._span, row.key, self._request.reverse))
         return row
 
@@ -92,8 +107,8 @@ class Cursor:
             yield page
             return
 
-        # The application can pause for any time, and the router keeps the cut of a whole scan only for an open stream.
-        held_back = [page] if _may_have_cut(page) else []
+        # The application can pause for any time, and a router of 0.2.0 keeps the cut only for an open stream.
+        held_back = [page] if not page.snapshot and _may_have_cut(page) else []
         if not held_back:
             yield page
         await on_loop()
@@ -112,7 +127,13 @@ class Cursor:
         self._request.resume_token = page.resume_token
         if self._limit:
             self._request.limit -= page.count
-        return bool(page.resume_token) and not self._is_at_limit()
+
+        self._snapshot.observe(page.snapshot)
+        if page.resume_token and not self._is_at_limit():
+            self._snapshot.keep_if_due()
+            return True
+        self._snapshot.end()
+        return False
 
 
 def _may_have_cut(page: kv.ScanPage) -> bool:

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import functools
 import os
 import weakref
 from collections.abc import Iterable, Mapping
@@ -58,7 +59,8 @@ class Snapshot:
 
     def scan(self, keyspace: Handle[V] | str, prefix: Key = b"", **options: Unpack[SnapshotScanOptions]) -> Scan[V]:
         """Yields the keys with a prefix, in order. The iteration raises the errors of `get`."""
-        return Scan(_SnapshotAccess(self, keyspace), encode_key(prefix), cast(ScanOptions, options))
+        access = _SnapshotAccess(self, keyspace)
+        return Scan(functools.partial(Cursor, access, encode_key(prefix), cast(ScanOptions, options)))
 
     async def count(
         self, keyspace: Handle[Any] | str, prefix: Key = b"", **options: Unpack[SnapshotScanOptions]

@@ -7,22 +7,27 @@ database. Calls whose type depends on the codec have their own signature, which 
 import functools
 import inspect
 import threading
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator, Mapping
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar, Unpack, overload
 
 from fulcrum import aio
 from fulcrum._access import Handle
 from fulcrum._codecs import BYTES, Codec, M, V
-from fulcrum._keys import OMITTED, Key
+from fulcrum._keys import OMITTED, Key, encode_key, encode_keys
 from fulcrum._keyspace import DeleteKey, K
-from fulcrum._results import Batch, Change, Entry, HeldLock, Row, Written
+from fulcrum._mirror import DEFAULT_MAX_BYTES, MISS
+from fulcrum._own_snapshot import wait_for_releases
+from fulcrum._results import Appended, Batch, Change, Entry, HeldLock, Row, Written
 from fulcrum._runtime import Pending, now
 from fulcrum._scope import within
 from fulcrum._threads import in_caller, run, run_eagerly
 from fulcrum._transactional import Transactional, TransactionalMethod, wrap_transactional
+from fulcrum._watch import follow
 from fulcrum._wire import (
     BatchOptions,
+    Condition,
     Data,
+    Duration,
     Range,
     ReadOptions,
     ScanOptions,
@@ -77,12 +82,13 @@ class Scan[V = bytes](_Wrapper):
         self._inner = inner
 
     def __iter__(self) -> Iterator[Row[V]]:
-        cursor = self._inner._begin()
-        for page in _iterate(cursor.pages()):
-            yield from cursor.rows(page)
+        with self._inner._begin() as cursor:
+            for page in _iterate(cursor.pages()):
+                yield from cursor.rows(page)
 
     def pages(self) -> Iterator[Batch[Row[V]]]:
-        return _iterate(self._inner.pages())
+        with self._inner._begin() as cursor:
+            yield from map(cursor.take_page, _iterate(cursor.pages()))
 
 
 def _iterate[T](pages: AsyncIterator[T]) -> Iterator[T]:
@@ -122,6 +128,33 @@ class Watch[V = bytes](_Wrapper):
         if change := self.poll(None):
             return change
         raise StopIteration
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class Mirror[V = bytes](_Wrapper):
+    def __init__(self, inner: aio.Mirror[V]) -> None:
+        self._inner = inner
+        self.codec: Codec[V] = inner.codec
+
+    def get(self, key: Key, *, timeout: Seconds = None) -> Entry[V] | None:
+        entry: Entry[V] | None = self._inner._hit(key, timeout)
+        return run_eagerly(self._inner.get(key, timeout=timeout)) if entry is MISS else entry
+
+    def get_many(self, keys: Iterable[Key], *, timeout: Seconds = None) -> Batch[Row[V] | None]:
+        encoded = encode_keys(keys)
+        batch = self._inner._hit_many(encoded, timeout)
+        return run_eagerly(self._inner._get_many(encoded, timeout)) if batch is None else batch
+
+    def scan(self, prefix: Key = OMITTED, **options: Unpack[SnapshotScanOptions]) -> Scan[V]:
+        return Scan(self._inner.scan(prefix, **options))
+
+    count = _eager(aio.Mirror.count)
+    close = _plain(aio.Mirror.close)
 
     def __enter__(self) -> Self:
         return self
@@ -209,6 +242,32 @@ class Keyspace[V = bytes](_Wrapper):
     ) -> Written:
         return run_eagerly(self._inner.put(key, value, ttl=ttl, keep_expiry=keep_expiry, **options))
 
+    @overload
+    def append(
+        self: Keyspace[bytes], prefix: Key, value: Data, *, ttl: Seconds = None, timeout: Seconds = None
+    ) -> Appended: ...
+    @overload
+    def append(self, prefix: Key, value: V, *, ttl: Seconds = None, timeout: Seconds = None) -> Appended: ...
+    def append(self, prefix: Key, value: Any, *, ttl: Seconds = None, timeout: Seconds = None) -> Appended:
+        return run_eagerly(self._inner.append(prefix, value, ttl=ttl, timeout=timeout))
+
+    @overload
+    def append_many(
+        self: Keyspace[bytes], prefix: Key, values: Iterable[Data], *, ttl: Seconds = None, timeout: Seconds = None
+    ) -> Batch[bytes]: ...
+    @overload
+    def append_many(
+        self, prefix: Key, values: Iterable[V], *, ttl: Seconds = None, timeout: Seconds = None
+    ) -> Batch[bytes]: ...
+    def append_many(
+        self, prefix: Key, values: Iterable[Any], *, ttl: Seconds = None, timeout: Seconds = None
+    ) -> Batch[bytes]:
+        return run_eagerly(self._inner.append_many(prefix, values, ttl=ttl, timeout=timeout))
+
+    def follow(self, prefix: Key, *, after: Key | None = None) -> Generator[Row[V]]:
+        for rows in _iterate(follow(self._access, encode_key(prefix), after)):
+            yield from rows
+
     def update(
         self, key: Key, merge: Callable[[list[V]], V | DeleteKey], *, ttl: Seconds = None, timeout: Seconds = None
     ) -> Written:
@@ -225,18 +284,32 @@ class Keyspace[V = bytes](_Wrapper):
         self: Keyspace[bytes],
         values: Mapping[K, Data],
         *,
+        conditions: Mapping[K, Condition] = OMITTED,
         ttl: Seconds = None,
         keep_expiry: bool = False,
         timeout: Seconds = None,
     ) -> Batch[int]: ...
     @overload
     def put_many(
-        self, values: Mapping[K, V], *, ttl: Seconds = None, keep_expiry: bool = False, timeout: Seconds = None
+        self,
+        values: Mapping[K, V],
+        *,
+        conditions: Mapping[K, Condition] = OMITTED,
+        ttl: Seconds = None,
+        keep_expiry: bool = False,
+        timeout: Seconds = None,
     ) -> Batch[int]: ...
     def put_many(
-        self, values: Mapping[K, Any], *, ttl: Seconds = None, keep_expiry: bool = False, timeout: Seconds = None
+        self,
+        values: Mapping[K, Any],
+        *,
+        conditions: Mapping[K, Condition] = OMITTED,
+        ttl: Seconds = None,
+        keep_expiry: bool = False,
+        timeout: Seconds = None,
     ) -> Batch[int]:
-        return run_eagerly(self._inner.put_many(values, ttl=ttl, keep_expiry=keep_expiry, timeout=timeout))
+        put = self._inner.put_many(values, conditions=conditions, ttl=ttl, keep_expiry=keep_expiry, timeout=timeout)
+        return run_eagerly(put)
 
     def scan(self, prefix: Key = b"", **options: Unpack[ScanOptions]) -> Scan[V]:
         return Scan(self._inner.scan(prefix, **options))
@@ -258,6 +331,20 @@ class Keyspace[V = bytes](_Wrapper):
             prefix, key=key, include_current=include_current, resume_token=resume_token, progress=progress, **snapshots
         )
         return Watch(run(watch.__aenter__()))
+
+    def mirror(
+        self,
+        prefix: Key = b"",
+        *,
+        max_stale: Duration,
+        if_unreachable: Seconds = None,
+        max_bytes: int = DEFAULT_MAX_BYTES,
+        timeout: Seconds = None,
+    ) -> Mirror[V]:
+        opening = self._inner.mirror(
+            prefix, max_stale=max_stale, if_unreachable=if_unreachable, max_bytes=max_bytes, timeout=timeout
+        )
+        return Mirror(run(opening.start()))
 
     def held_lock(self, key: Key, *, timeout: Seconds = None) -> HeldLock[V] | None:
         return run(self._inner.held_lock(key, timeout=timeout))
@@ -294,6 +381,8 @@ class Transaction(_Wrapper):
         """The number of this attempt, from 1."""
         self.receipts = inner.receipts
         """The receipts of the commit, after it has succeeded."""
+        self.appended_keys = inner.appended_keys
+        """The keys of the appends, in order. The commit fills this list, so the function can return it."""
         # Each function receives its own wrapper, so the threads that it starts do not wait for the function itself.
         self._inner_call = threading.RLock()
 
@@ -322,6 +411,13 @@ class Transaction(_Wrapper):
         self, keyspace: Handle[Any] | str, key: Key, value: Any, *, ttl: Seconds = None, keep_expiry: bool = False
     ) -> None:
         self._inner.put(keyspace, key, value, ttl=ttl, keep_expiry=keep_expiry)
+
+    @overload
+    def append(self, keyspace: Handle[bytes] | str, prefix: Key, value: Data, *, ttl: Seconds = None) -> None: ...
+    @overload
+    def append(self, keyspace: Handle[V], prefix: Key, value: V, *, ttl: Seconds = None) -> None: ...
+    def append(self, keyspace: Handle[Any] | str, prefix: Key, value: Any, *, ttl: Seconds = None) -> None:
+        self._inner.append(keyspace, prefix, value, ttl=ttl)
 
     delete = _plain(aio.Transaction.delete)
     delete_range = _blocking(aio.Transaction.delete_range)
@@ -413,7 +509,10 @@ class Client(_Wrapper):
         return call
 
     def close(self) -> None:
-        self._inner._core.close()
+        try:
+            wait_for_releases(self._inner._core)
+        finally:
+            self._inner._core.close()
 
     def __enter__(self) -> Self:
         return self

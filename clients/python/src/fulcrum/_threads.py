@@ -19,7 +19,7 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any, cast
 
-from fulcrum._runtime import Pending, spawn
+from fulcrum._runtime import Pending, detach, spawn
 
 Job = Callable[[], None] | None
 """A function for the thread that waits for a call. `None` ends the wait."""
@@ -85,6 +85,16 @@ def background_loop() -> _Loop | None:
     if _start_thread(serve):
         started.get()
     return _loops.get(pid)
+
+
+def in_background(work: Pending[object]) -> bool:
+    """Starts a coroutine on the loop of this process, from any thread. Returns false if that loop cannot run."""
+    loop = None if sys.is_finalizing() else background_loop()
+    if loop:
+        loop.call_soon_threadsafe(detach, work)
+    else:
+        work.close()
+    return loop is not None
 
 
 class _GreenletQueue:

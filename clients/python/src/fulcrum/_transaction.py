@@ -12,9 +12,9 @@ from typing import Any, Concatenate, Protocol, Unpack, overload
 from fulcrum import _wire as wire
 from fulcrum._access import Handle, access_of
 from fulcrum._codecs import BYTES, Codec, V
-from fulcrum._core import Core, Retries, backoff
+from fulcrum._core import Core, Retries, backoff, may_have_applied
 from fulcrum._history import History
-from fulcrum._increments import apply_increment, combine_increments
+from fulcrum._increments import apply_increment, combine_increments, is_bounded
 from fulcrum._keys import OMITTED, Key, encode_key, encode_keys, shown
 from fulcrum._reader import Place, Reader
 from fulcrum._results import Receipt, Row, Written, receipt_of
@@ -67,6 +67,8 @@ class Transaction:
         """The number of this attempt, from 1."""
         self.receipts: list[Receipt] = []
         """The receipts of the commit, after it has succeeded."""
+        self.appended_keys: list[bytes] = []
+        """The keys of the appends, in order. The commit fills this list, so the function can return it."""
 
         self._core = core
         self._scope = Scope(call, PlainReads())
@@ -206,7 +208,7 @@ class Transaction:
         `keep_expiry` keeps the expiry that the key has after the transaction's earlier writes. If the key has no value,
         the new one never expires.
 
-        Raises `InvalidError` if it replaces an increment with `at_least` of a key that the transaction has not read.
+        Raises `InvalidError` if it replaces an increment with a bound of a key that the transaction has not read.
         With `keep_expiry`, that also holds for an increment with `ttl`.
         """
         place = self._place(keyspace, key)
@@ -219,16 +221,38 @@ class Transaction:
         """Deletes a key at the commit. Raises the errors of `put`."""
         self._overwrite(self._place(keyspace, key), pb.Write(delete={}))
 
+    @overload
+    def append(self, keyspace: Handle[bytes] | str, prefix: Key, value: Data, *, ttl: Seconds = None) -> None: ...
+    @overload
+    def append(self, keyspace: Handle[V], prefix: Key, value: V, *, ttl: Seconds = None) -> None: ...
+    def append(self, keyspace: Handle[Any] | str, prefix: Key, value: Any, *, ttl: Seconds = None) -> None:
+        """Appends a value at the commit, which adds its key to `appended_keys`. The transaction's reads do not see it.
+
+        The commit raises `InvalidError` unless all appends have the same keyspace and the same partition key.
+        """
+        name, prefix = self._place(keyspace, prefix)
+        append = pb.Write.Append(value=_codec_of(keyspace).encode(value), ttl_ms=wire.ttl_ms(ttl))
+        # The commit adds the other writes later. Appends must come first, because their group is the home group.
+        self._request.writes.add(keyspace=name, write=pb.Write(key=prefix, append=append))
+        self._write_count += 1
+
     def increment(
-        self, keyspace: Handle[Any] | str, key: Key, by: int = 1, *, ttl: Seconds = None, at_least: int | None = None
+        self,
+        keyspace: Handle[Any] | str,
+        key: Key,
+        by: int = 1,
+        *,
+        ttl: Seconds = None,
+        at_least: int | None = None,
+        at_most: int | None = None,
     ) -> None:
         """Adds to a counter at the commit, without a read that could cause a conflict.
 
         `ttl` applies only if the key is created. This call or the commit raises `ConditionFailedError` for a result
-        below `at_least`, and `InvalidError` if the value is no counter.
+        below `at_least` or above `at_most`, and `InvalidError` if the value is no counter.
         """
         place = self._place(keyspace, key)
-        step = pb.Write.Increment(**wire.increment(by, ttl, at_least))
+        step = pb.Write.Increment(**wire.increment(by, ttl, at_least, at_most))
 
         # A commit has one write per key, so the client combines them.
         earlier = self._writes.get(place)
@@ -303,7 +327,8 @@ class Transaction:
             raise InvalidError("the transaction belongs to the parent process; nothing was applied; start a new one")
 
     def _written_sessions(self) -> list[Session]:
-        return [session for name in {name for name, _ in self._writes} for session in self._reader.sessions[name]]
+        names = {written.keyspace for written in self._request.writes}
+        return [session for name in names for session in self._reader.sessions[name]]
 
     def _needs_read(self, place: Place) -> bool:
         if place in self._reads:
@@ -346,7 +371,7 @@ class Transaction:
 
     def _overwrite(self, place: Place, write: pb.Write) -> None:
         earlier = self._writes.get(place)
-        if earlier and earlier.increment.HasField("at_least"):
+        if earlier and is_bounded(earlier):
             if place not in self._reads:
                 _, key = place
                 raise InvalidError(f"a write would drop the bound of an increment; read {shown(key)} first")
@@ -364,7 +389,7 @@ class Transaction:
             raise
 
     def _is_read_only(self) -> bool:
-        return not (self._writes or self._request.conditions or self._request.fences)
+        return not (self._writes or self._request.writes or self._request.conditions or self._request.fences)
 
     async def _run[T](self, function: Callable[[Transaction], Awaitable[T]], lookup_deadline: float) -> T:
         try:
@@ -374,12 +399,13 @@ class Transaction:
             if self._incomplete_calls:
                 reason = "an inner transaction is still running, or failed after a write; nothing was applied"
                 raise InvalidError(f"{reason}; wait for it, and do not catch its exception")
-            has_writes = self._writes or self._deletes_range
+            has_writes = self._writes or self._request.writes or self._deletes_range
             if has_writes and any(inspect.getcoroutinestate(read) != "CORO_CLOSED" for read in self._begun_reads):
                 raise InvalidError("a read or range delete was not awaited; nothing was applied; await each of them")
         except Exception:
             # Reads from different moments may have caused the exception. The function then runs again.
             self._writes.clear()
+            del self._request.writes[:]
             del self._request.conditions[:]
             del self._request.fences[:]
             try:
@@ -397,7 +423,7 @@ class Transaction:
         tested = {(condition.keyspace, condition.key) for condition in self._request.conditions}
         for place, write in self._writes.items():
             name, key = place
-            is_checked = place in self._reads or place in tested or write.increment.HasField("at_least")
+            is_checked = place in self._reads or place in tested or is_bounded(write)
             if not is_checked and self._scope.plain_reads.cover(name, key) and not self._scanned[name].cover(key):
                 raise InvalidError(
                     f"the transaction writes {shown(key)} in '{name}', but has read it only outside the transaction, so"
@@ -428,15 +454,21 @@ class Transaction:
 
         history = self._reader.history
         history.keyspace = history.keyspace or (request.writes or request.conditions or request.fences)[0].keyspace
-        retries = Retries(self._deadline, bool(self._writes) or None, history=history)
+        retries = Retries(self._deadline, bool(request.writes) or None, history=history)
         try:
             response = await self._core.call(wire.COMMIT, request, retries)
-        except FulcrumError as error:
+        except BaseException as error:
+            if may_have_applied(error):
+                _note_writes(self._core, request)
             # `OUTCOME_EXPIRED` does not prove that nothing was applied.
-            if not (self._writes and error.code in ("UNKNOWN", "OUTCOME_EXPIRED")):
+            if not (
+                request.writes and isinstance(error, FulcrumError) and error.code in ("UNKNOWN", "OUTCOME_EXPIRED")
+            ):
                 raise
             response = await self._settle(error, lookup_deadline)
 
+        self.appended_keys += response.committed.appended_keys
+        _note_writes(self._core, request, self.appended_keys)
         self.receipts += map(receipt_of, response.receipts)
         for session in self._written_sessions():
             session.observe(response.receipts)
@@ -461,14 +493,26 @@ class Transaction:
             raise UnknownOutcomeError(reason, _commit=self._request, _sessions=self._written_sessions()) from cause
         if not is_committed:
             raise TransactionAbortedError("the commit had no response, and was aborted") from cause
-        if len(outcome.parts) != 1:
-            return txn.CommitResponse(committed={})
-        versions = [outcome.parts[0].version] * len(self._writes)
-        return txn.CommitResponse(committed={"versions": versions}, receipts=[outcome.receipt])
+
+        response = txn.CommitResponse(committed={"appended_keys": appended_keys_of(self._request, outcome)})
+        if len(outcome.parts) == 1:
+            response.committed.versions.extend([outcome.parts[0].version] * len(self._request.writes))
+            response.receipts.append(outcome.receipt)
+        return response
 
 
 def _codec_of(keyspace: Handle[Any] | str) -> Codec[Any]:
     return BYTES if isinstance(keyspace, str) else keyspace.codec
+
+
+def _note_writes(core: Core, commit: txn.CommitRequest, appended_keys: Iterable[bytes] = ()) -> None:
+    keys = iter(appended_keys)
+    for written in commit.writes if core.mirrors else ():
+        write = written.write
+        if write.HasField("append"):
+            core.note_append(written.keyspace, write.key, next(keys, b"").removeprefix(write.key))
+        else:
+            core.note_writes(written.keyspace, (write.key,))
 
 
 def _may_run_again(error: FulcrumError) -> bool:
@@ -483,6 +527,8 @@ async def look_up(
     home = txn.KeyRef(keyspace=commit.writes[0].keyspace, key=commit.writes[0].write.key)
     lookup = txn.TransactionOutcomeRequest(id=commit.id, first_written=home, first_written_verified=True, settle=True)
     outcome = await core.call(wire.TRANSACTION_OUTCOME, lookup, retries)
+    if has_committed(outcome):
+        _note_writes(core, commit, appended_keys_of(commit, outcome))
 
     for session in {*sessions, *(core.sessions[written.keyspace] for written in commit.writes)}:
         session.unknown_groups.update(part.group for part in outcome.parts)
@@ -491,6 +537,15 @@ async def look_up(
 
 def has_committed(outcome: txn.TransactionOutcomeResponse) -> bool | None:
     return {outcome.STATE_COMMITTED: True, outcome.STATE_ABORTED: False}.get(outcome.state)
+
+
+def appended_keys_of(commit: txn.CommitRequest, outcome: txn.TransactionOutcomeResponse) -> list[bytes]:
+    """The appends of a commit have consecutive numbers. A transaction that has not committed has no keys."""
+    prefixes = [written.write.key for written in commit.writes if written.write.HasField("append")]
+    for part in outcome.parts:
+        if part.HasField("first_appended"):
+            return [prefix + encode_key((number,)) for number, prefix in enumerate(prefixes, part.first_appended)]
+    return []
 
 
 async def _begin_attempt(
@@ -509,7 +564,7 @@ def _before_lookup(deadline: float) -> float:
 
 
 async def run_attempts[T](
-    core: Core, function: Callable[[Transaction], Awaitable[T]], timeout: float | None, call: OuterCall
+    core: Core, function: Callable[[Transaction], Awaitable[T]], timeout: Seconds, call: OuterCall
 ) -> T:
     """Runs attempts of `function` until one commits."""
     history = History()

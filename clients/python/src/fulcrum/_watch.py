@@ -1,19 +1,26 @@
 """Watches that resume after a broken stream, without missing or repeating a change."""
 
 import asyncio
+import contextlib
 import math
 from collections import deque
 from collections.abc import AsyncGenerator, Iterable, Iterator
 from typing import Any, Self
 
+from fulcrum._access import Access
 from fulcrum._codecs import Codec, V
-from fulcrum._core import Core, Retries
-from fulcrum._results import Change
-from fulcrum._runtime import Closing, cancel, now, spawn
+from fulcrum._core import LONGEST_PAUSE, Core, Retries
+from fulcrum._keys import Key, encode_key
+from fulcrum._results import Change, Row
+from fulcrum._runtime import Closing, cancel, now, on_loop, sleep, spawn
 from fulcrum._session import format_token, parse_token
-from fulcrum._wire import WATCH, Seconds, patience
-from fulcrum.errors import InvalidError
+from fulcrum._wire import WATCH, Seconds, bounds, patience
+from fulcrum.errors import CompactedError, InvalidError
 from fulcrum.v1 import kv_pb2 as kv, types_pb2 as pb
+
+# An append adds so many bytes to its prefix.
+_SUFFIX_BYTES = 17
+_NO_FEED = "the prefix has keys of other feeds, which have no common order; follow the prefix of the appends, or watch"
 
 # A watch fails after this many seconds without the progress of a group. Routers report progress within 10 s.
 STALL_TIMEOUT = 60.0
@@ -214,6 +221,31 @@ class Watch[V = bytes]:
         raise StopAsyncIteration
 
 
+async def follow(access: Access, prefix: bytes, after: Key | None) -> AsyncGenerator[list[Row[Any]]]:
+    """Yields the new rows of each message of a watch. After `COMPACTED`, the stored rows fill the gap."""
+    bounds(prefix, {"after": after})  # Rejects a key outside the prefix.
+    last = b"" if after is None else encode_key(after)
+    await on_loop()
+    while True:
+        request = kv.WatchRequest(keyspace=access.name, prefix=prefix or None, include_current=True, current_after=last)
+        watch = Watch(access.core, request, "", access.codec, progress=False)
+        with contextlib.closing(watch), contextlib.suppress(CompactedError):
+            while await watch._fill(math.inf):
+                rows = []
+                while change := watch._take():
+                    if len(change.key) > len(prefix) + _SUFFIX_BYTES:
+                        raise InvalidError(_NO_FEED)
+                    if change.kind in ("current", "put") and change.key > last:
+                        last = change.key
+                        stored = pb.Value(
+                            value=change._data, version=change.version, expires_at_ms=change.expires_at_ms
+                        )
+                        rows.append(Row(last, (stored,), access.codec))
+                yield rows
+                await on_loop()
+        await sleep(LONGEST_PAUSE)
+
+
 async def _responses(core: Core, request: kv.WatchRequest) -> AsyncGenerator[kv.WatchResponse]:
     retries = Retries(core.deadline())
     is_first = True
@@ -224,6 +256,7 @@ async def _responses(core: Core, request: kv.WatchRequest) -> AsyncGenerator[kv.
                 getattr(request, "from").CopyFrom(response.start)
                 request.after_snapshot = b""
                 request.include_current = False
+                request.current_after = b""
             if response.ended:
                 break
 

@@ -3,6 +3,7 @@
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Any, Literal, TypedDict, TypeVar
 
 from google.protobuf.message import Message
@@ -15,8 +16,10 @@ from fulcrum.v1 import admin_pb2 as admin, kv_pb2 as kv, transactions_pb2 as txn
 R = TypeVar("R", bound=Message)
 Data = str | bytes
 """A value of a handle without a codec. Text is encoded as UTF-8."""
-Seconds = float | None
-"""A time. `None` selects the default."""
+Duration = float | timedelta
+"""A number of seconds, or a `timedelta`."""
+Seconds = Duration | None
+"""A duration. `None` selects the default."""
 Level = Literal["linearizable", "session", "eventual"]
 BATCH_MAX = 1024
 # nginx accepts 1 MiB in all requests of a call.
@@ -44,6 +47,7 @@ GET = Method("Kv/Get", kv.GetResponse, KV_PIPELINE, "get")
 PUT = Method("Kv/Put", kv.WriteResponse, KV_PIPELINE, "put")
 DELETE = Method("Kv/Delete", kv.WriteResponse, KV_PIPELINE, "delete")
 INCREMENT = Method("Kv/Increment", kv.WriteResponse, KV_PIPELINE, "increment")
+APPEND = Method("Kv/Append", kv.WriteResponse, KV_PIPELINE, "append")
 BATCH_GET = Method("Kv/BatchGet", kv.BatchGetResponse, KV_PIPELINE, "batch_get")
 BATCH_WRITE = Method("Kv/BatchWrite", kv.BatchWriteResponse, KV_PIPELINE, "batch_write")
 SCAN = Method("Kv/Scan", kv.ScanPage, KV_PIPELINE, "scan")
@@ -52,7 +56,9 @@ AWAIT_LOCK = Method("Kv/AwaitLock", kv.AwaitLockResponse)
 WRITE_LOCK = Method("Kv/WriteLock", kv.WriteResponse, KV_PIPELINE, "write_lock")
 GET_LOCK = Method("Kv/GetLock", kv.GetLockResponse)
 LIST_LOCKS = Method("Kv/ListLocks", kv.ListLocksResponse)
+GET_OUTCOME = Method("Kv/GetOutcome", kv.GetOutcomeResponse)
 WATCH = Method("Kv/Watch", kv.WatchResponse)
+MIRROR = Method("Kv/Mirror", kv.MirrorResponse)
 BEGIN_SNAPSHOT = Method("Kv/BeginSnapshot", kv.BeginSnapshotResponse)
 KEEP_SNAPSHOT = Method("Kv/KeepSnapshot", kv.KeepSnapshotResponse)
 END_SNAPSHOT = Method("Kv/EndSnapshot", kv.EndSnapshotResponse)
@@ -70,13 +76,13 @@ DROP_KEYSPACE = Method("Admin/DropKeyspace", admin.DropKeyspaceResponse)
 class ReadOptions(TypedDict, total=False):
     level: Level
     """The consistency level. Default: that of the keyspace."""
-    max_stale: float
+    max_stale: Duration
     """Selects the level `bounded`: the value is at most this many seconds stale."""
-    accept: Sequence[Level | float]
+    accept: Sequence[Level | Duration]
     """Weaker levels or staleness bounds for when the level cannot arrive in time, best first."""
-    within: float
+    within: Duration
     """With `accept`: the read gets the strongest level that can arrive in this many seconds. Default: `timeout`."""
-    timeout: float
+    timeout: Duration
     """Seconds for the call with all its retries, or for each page of a scan."""
 
 
@@ -105,7 +111,7 @@ class ScanOptions(Range, BatchOptions, total=False):
 class SnapshotScanOptions(Range, total=False):
     keys_only: bool
     """Returns empty values."""
-    timeout: float
+    timeout: Duration
     """Seconds for each page with all its retries."""
 
 
@@ -124,14 +130,16 @@ class WriteOptions(Condition, total=False):
     """`leaderless`: replaces only the values of the read that returned this causal context."""
     blind: bool
     """`leaderless`: sends no context. A put then adds a sibling, and a delete removes nothing."""
-    timeout: float
+    timeout: Duration
     """Seconds for the call with all its retries."""
 
 
-def seconds(name: str, value: float, *, may_be_zero: bool = False) -> float:
-    """Checks a duration. It can be infinite."""
+def seconds(name: str, value: Duration, *, may_be_zero: bool = False) -> float:
+    """Checks a duration, and returns it in seconds. It can be infinite."""
+    if isinstance(value, timedelta):
+        value = value.total_seconds()
     if isinstance(value, bool) or not isinstance(value, (int, float)):
-        raise TypeError(f"`{name}` must be a number of seconds, not {type(value).__name__}")
+        raise TypeError(f"`{name}` must be a number of seconds or a timedelta, not {type(value).__name__}")
     if not (value > 0 or (may_be_zero and value == 0)):
         raise InvalidError(f"`{name}` is {value}; nothing was sent; pass a positive number of seconds")
     return value
@@ -141,6 +149,8 @@ def patience(timeout: Seconds) -> float:
     """Checks the timeout of a wait that raises no error at its end. As for `threading.Event`, it can be negative."""
     if timeout is None:
         return math.inf
+    if isinstance(timeout, timedelta):
+        timeout = timeout.total_seconds()
     return 0 if isinstance(timeout, int | float) and timeout <= 0 else seconds("timeout", timeout)
 
 
@@ -167,7 +177,8 @@ def opaque(name: str, value: object) -> bytes:
 def ttl_ms(ttl: Seconds) -> int:
     if ttl is None:
         return 0
-    if seconds("ttl", ttl) > SECONDS_MAX:
+    ttl = seconds("ttl", ttl)
+    if ttl > SECONDS_MAX:
         raise InvalidError(f"`ttl` is {ttl} s; nothing was sent; pass None for a value that never expires")
     return math.ceil(ttl * 1000)
 
@@ -207,10 +218,11 @@ def bounds(prefix: bytes, options: Range) -> tuple[bytes, bytes, bool, int | Non
     return start, end, reverse, None if limit is None else integer("limit", limit)
 
 
-def increment(by: int, ttl: Seconds, at_least: int | None) -> dict[str, Any]:
+def increment(by: int, ttl: Seconds, at_least: int | None, at_most: int | None) -> dict[str, Any]:
     """Returns the fields of an increment."""
-    bound = None if at_least is None else integer("at_least", at_least, -(2**63))
-    return {"by": integer("by", by, -(2**63)), "ttl_ms": ttl_ms(ttl), "at_least": bound}
+    lower = None if at_least is None else integer("at_least", at_least, -(2**63))
+    upper = None if at_most is None else integer("at_most", at_most, -(2**63))
+    return {"by": integer("by", by, -(2**63)), "ttl_ms": ttl_ms(ttl), "at_least": lower, "at_most": upper}
 
 
 def condition(options: Condition, encode: Callable[[Any], bytes]) -> pb.Condition | None:
@@ -229,11 +241,31 @@ def condition(options: Condition, encode: Callable[[Any], bytes]) -> pb.Conditio
     return conditions[0] if conditions else None
 
 
+def attach_conditions(
+    writes: Sequence[pb.Write], conditions: Mapping[Any, Condition], encode: Callable[[Any], bytes]
+) -> None:
+    """A misspelled key or option must not leave a write unconditional."""
+    if not (isinstance(conditions, Mapping) and all(isinstance(each, Mapping) for each in conditions.values())):
+        raise TypeError("`conditions` must be a dict of keys and conditions, such as {key: {'if_absent': True}}")
+
+    by_key = {write.key: write for write in writes}
+    if len(by_key) < len(writes):
+        raise InvalidError("a batch with conditions has one key in two forms; nothing was sent; use one form")
+    for key, options in conditions.items():
+        check_names(options, Condition.__optional_keys__)
+        write = by_key.get(encode_key(key))
+        if write is None:
+            advice = "nothing was sent; give conditions only for keys of the batch"
+            raise InvalidError(f"the batch does not write {key!r}, which has a condition; {advice}")
+        if required := condition(options, encode):
+            write.condition.CopyFrom(required)
+
+
 def within_us(within: Seconds) -> int:
     return 0 if within is None else max(1, round(min(seconds("within", within), SECONDS_MAX) * 1e6))
 
 
-def consistency(level: Level | float) -> pb.Consistency:
+def consistency(level: Level | Duration) -> pb.Consistency:
     if not isinstance(level, str):
         bound = min(seconds("max_stale", level, may_be_zero=True), SECONDS_MAX)
         return pb.Consistency(bounded_ms=int(bound * 1000))
@@ -273,6 +305,8 @@ def error_of(details: pb.Error) -> errors.FulcrumError:
     return kind(details.message, code=details.code, details=details)
 
 
-def condition_failed(keyspace: str, key: bytes, version: int) -> errors.ConditionFailedError:
+def condition_failed(keyspace: str, key: bytes, version: int, expires_at_ms: int = 0) -> errors.ConditionFailedError:
     reason = f"the condition on {shown(key)} in '{keyspace}' does not hold; nothing was applied"
-    return errors.ConditionFailedError(reason, keyspace=keyspace, key=key, current_version=version or None)
+    return errors.ConditionFailedError(
+        reason, keyspace=keyspace, key=key, current_version=version or None, expires_at_ms=expires_at_ms or None
+    )

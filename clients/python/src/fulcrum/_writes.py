@@ -3,14 +3,16 @@
 import asyncio
 import contextlib
 import functools
+import itertools
+import weakref
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from fulcrum import _reads as reads, _wire as wire
 from fulcrum._access import Access
-from fulcrum._core import NEW_ID_CODES, Retries
+from fulcrum._core import NEW_ID_CODES, Core, Retries, may_have_applied
 from fulcrum._history import History
-from fulcrum._results import Batch, Written
+from fulcrum._results import Appended, Batch, Written
 from fulcrum._runtime import on_loop
 from fulcrum.errors import BatchError, FulcrumError, InvalidError, UnavailableError, UnknownOutcomeError
 from fulcrum.v1 import kv_pb2 as kv, types_pb2 as pb
@@ -20,8 +22,9 @@ READ_BEFORE_DELETE: wire.BatchOptions = {"level": "session"}
 # A put may need fewer replicas than a `session` read. It keeps a value that the read has missed as a sibling.
 READ_BEFORE_PUT: wire.BatchOptions = {"level": "session", "accept": ["eventual"]}
 Replacement = kv.PutRequest | kv.DeleteRequest
-OneWrite = Replacement | kv.IncrementRequest
-AnyWrite = OneWrite | kv.BatchWriteRequest | kv.WriteLockRequest
+KeyWrite = Replacement | kv.IncrementRequest
+SingleWrite = KeyWrite | kv.AppendRequest
+AnyWrite = SingleWrite | kv.BatchWriteRequest | kv.WriteLockRequest
 
 
 async def replace(access: Access, request: Replacement, deadline: float, history: History) -> Written:
@@ -65,14 +68,21 @@ def _check_still_ordered(access: Access) -> None:
 
 
 async def write_one(
-    access: Access, method: wire.Method[kv.WriteResponse], request: OneWrite, deadline: float, history: History
+    access: Access, method: wire.Method[kv.WriteResponse], request: KeyWrite, deadline: float, history: History
 ) -> kv.WriteResponse:
     # The write makes the known context obsolete, even if its response is lost.
     access.session.contexts.pop(request.key, None)
     response, _ = await send(access, method, request, deadline, history)
     if response.outcome.HasField("condition_failed"):
-        raise wire.condition_failed(access.name, request.key, response.outcome.condition_failed.current_version)
+        failed = response.outcome.condition_failed
+        raise wire.condition_failed(access.name, request.key, failed.current_version, failed.expires_at_ms)
     return response
+
+
+async def append(access: Access, request: kv.AppendRequest, deadline: float, history: History) -> Appended:
+    response, _ = await send(access, wire.APPEND, request, deadline, history)
+    appended = response.outcome.appended
+    return Appended(appended.version, False, b"", 0, response.receipt, request.prefix + appended.suffix)
 
 
 async def send[R: (kv.WriteResponse, kv.BatchWriteResponse)](
@@ -87,17 +97,71 @@ async def send[R: (kv.WriteResponse, kv.BatchWriteResponse)](
         retries = Retries(deadline, functools.partial(_may_repeat, access, method, deadline), access.session, history)
         client_id = await access.core.client_id(deadline)
         sequence = client_id.begin_write(request.idempotency)
+        has_lookup = False
         try:
             response = await access.core.call(method, request, retries)
             access.session.observe((response.receipt,) if isinstance(response, kv.WriteResponse) else response.receipts)
+            if access.core.mirrors:
+                _note_changes(access, request, None if retries.is_in_doubt else response)
             return response, retries
-        except InvalidError as error:
+        except BaseException as error:
+            if may_have_applied(error):
+                _note_changes(access, request, None)
+            if isinstance(error, UnknownOutcomeError) and error.code == "UNKNOWN" and isinstance(request, SingleWrite):
+                key = request.prefix if isinstance(request, kv.AppendRequest) else request.key
+                error._write = kv.GetOutcomeRequest(keyspace=access.name, key=key, idempotency=request.idempotency)
+                error._sessions = (access.session,)
+                # The next write would let the group forget the outcome, so the error holds back the low-water mark.
+                weakref.finalize(error, client_id.unfinished.discard, sequence)
+                has_lookup = True
             # No attempt was in doubt, so the write can take a new id.
-            if error.code not in NEW_ID_CODES or new_ids:
+            if not (isinstance(error, InvalidError) and error.code in NEW_ID_CODES) or new_ids:
                 raise
             new_ids += 1
         finally:
-            client_id.unfinished.discard(sequence)
+            if not has_lookup:
+                client_id.unfinished.discard(sequence)
+
+
+async def look_up_write(core: Core, request: kv.GetOutcomeRequest, unknown: UnknownOutcomeError) -> bool | None:
+    """Asks the group whether a write was applied. A write that the group has not seen can still arrive."""
+    try:
+        response = await core.call(wire.GET_OUTCOME, request, Retries(core.deadline()))
+    except InvalidError as error:
+        # A `leaderless` keyspace stores no outcomes.
+        if error.code == "NOT_IN_MODE":
+            return None
+        raise
+    if response.state != response.STATE_KNOWN:
+        return None
+
+    appended_keys = [request.key + each.appended.suffix for each in response.outcomes if each.HasField("appended")]
+    unknown.appended_keys = appended_keys
+    core.note_writes(request.keyspace, appended_keys or (request.key,))
+    for session in {*unknown._sessions, core.sessions[request.keyspace]}:
+        session.unknown_groups.add(response.receipt.group)
+    return any(each.HasField(kind) for kind in ("applied", "incremented", "appended") for each in response.outcomes)
+
+
+def _note_changes(access: Access, request: AnyWrite, response: object) -> None:
+    """Omits locks, renewals, and the writes that `response` rejects. A failed condition shows a change by others."""
+    keys = []
+    if isinstance(request, kv.BatchWriteRequest):
+        items = response.items if isinstance(response, kv.BatchWriteResponse) else ()
+        for write, item in itertools.zip_longest(request.writes, items):
+            is_rejected = item and item.HasField("error") and wire.error_of(item.error).nothing_applied
+            if is_rejected or write.HasField("renew"):
+                continue
+            if write.HasField("append"):
+                access.core.note_append(access.name, write.key, item.outcome.appended.suffix if item else b"")
+            else:
+                keys.append(write.key)
+    elif isinstance(request, kv.AppendRequest):
+        suffix = response.outcome.appended.suffix if isinstance(response, kv.WriteResponse) else b""
+        access.core.note_append(access.name, request.prefix, suffix)
+    elif not isinstance(request, kv.WriteLockRequest):
+        keys.append(request.key)
+    access.core.note_writes(access.name, keys)
 
 
 async def _may_repeat(access: Access, method: object, deadline: float) -> bool:
@@ -161,6 +225,9 @@ class _BatchWrite:
 
         repeats = []
         for index, (write, item) in enumerate(zip(request.writes, response.items, strict=True), first):
+            if item.outcome.HasField("condition_failed"):
+                version = item.outcome.condition_failed.current_version
+                self.errors[write.key] = wire.condition_failed(access.name, write.key, version)
             if not item.HasField("error"):
                 continue
             error = wire.error_of(item.error)
@@ -179,25 +246,52 @@ class _BatchWrite:
         if write.HasField("put"):
             put = {described.name: value for described, value in write.put.ListFields()}
             request = kv.PutRequest(keyspace=self._access.name, key=write.key, **put)
+        if write.HasField("condition"):
+            request.condition.CopyFrom(write.condition)
+        send_one = store if write.HasField("condition") else replace
         try:
-            written = await replace(self._access, request, self._deadline, self._history)
+            written = await send_one(self._access, request, self._deadline, self._history)
             self.versions[index] = written.version
             self.versions._receipts.append(written._receipt)
         except FulcrumError as failure:
             self.errors[write.key] = failure
 
 
-async def write_entry(access: Access, writes: list[pb.Write], deadline: float) -> list[pb.WriteOutcome]:
+async def append_many(access: Access, writes: list[pb.Write], deadline: float, history: History) -> Batch[bytes]:
+    """Sends one request after the other, and stops at a failure. The keys thus have the order of the values."""
+    keys: Batch[bytes] = Batch()
+    for part in wire.batches([write.ByteSize() for write in writes]):
+        prefix = writes[part.start].key
+        try:
+            outcomes = await write_entry(access, writes[part], deadline, history)
+        except FulcrumError as error:
+            if not keys:
+                raise
+            reason = (
+                f"only the first {len(keys)} of {len(writes)} values were appended for certain; see `appended_keys`"
+            )
+            cause = f"the request for the next {len(writes[part])} failed ({error}), and no later one was sent"
+            raise BatchError(
+                f"{reason}; {cause}", errors={prefix: error}, appended_keys=keys, nothing_applied=False
+            ) from error
+        keys += [prefix + outcome.appended.suffix for outcome in outcomes]
+        keys._receipts += outcomes._receipts
+    return keys
+
+
+async def write_entry(
+    access: Access, writes: list[pb.Write], deadline: float, history: History | None = None
+) -> Batch[pb.WriteOutcome]:
     """Sends writes of one partition key, which form one log entry. Unlike `write_many`, it never separates them."""
     await _read_contexts(access, writes, deadline)
     rejections = Retries(deadline, False, access.session)
-    history = History()
+    history = history or History()
     while True:
         request = kv.BatchWriteRequest(keyspace=access.name, writes=writes)
         response, retries = await send(access, wire.BATCH_WRITE, request, deadline, history)
         errors = [wire.error_of(item.error) for item in response.items if item.HasField("error")]
         if not errors:
-            return [item.outcome for item in response.items]
+            return Batch((item.outcome for item in response.items), response.receipts)
 
         retries.is_in_doubt |= len(errors) < len(writes) or not errors[0].nothing_applied
         if retries.is_in_doubt:

@@ -7,9 +7,10 @@ The documentation of each call names the errors that are special to it. Every ca
 - `InvalidError` if the cluster rejects the request, for example with `UNKNOWN_KEYSPACE` or `PERMISSION_DENIED`.
 """
 
+from collections.abc import Sequence
 from typing import Any
 
-from fulcrum.v1 import transactions_pb2 as _txn, types_pb2 as _pb
+from fulcrum.v1 import kv_pb2 as _kv, transactions_pb2 as _txn, types_pb2 as _pb
 
 
 class FulcrumError(Exception):
@@ -44,11 +45,14 @@ class UnavailableError(FulcrumError):
 
 
 class UnknownOutcomeError(FulcrumError):
-    """The request may have been applied. Before a retry, read the key, or call `Client.outcome` for a transaction."""
+    """The request may have been applied. Before a retry, call `Client.outcome`, or read the key."""
 
     code = "UNKNOWN"
     nothing_applied = False
+    appended_keys: Sequence[bytes] = ()
+    """The keys of the request's appends, after `Client.outcome` has returned true."""
     _commit: _txn.CommitRequest | None = None
+    _write: _kv.GetOutcomeRequest | None = None
     _sessions: Any = ()
 
 
@@ -59,13 +63,15 @@ class TransactionAbortedError(FulcrumError):
 
 
 class ConditionFailedError(FulcrumError):
-    """A condition, or the lower bound of an increment, does not hold for `key`."""
+    """A condition, or a bound of an increment, does not hold for `key`."""
 
     code = "CONDITION_FAILED"
     keyspace: str
     key: bytes
     current_version: int | None
     """The version of the key, or `None` if it has no value."""
+    expires_at_ms: int | None = None
+    """If a bound has refused `Keyspace.increment`: the expiry of the counter, as in `Counter`."""
 
 
 class ConflictError(FulcrumError):
@@ -82,11 +88,16 @@ class DecodeError(FulcrumError):
 
 
 class BatchError(FulcrumError):
-    """Some writes of a batch failed. All other writes were applied."""
+    """Some writes of a batch failed, or their conditions did not hold. All other writes were applied.
+
+    `append_many` instead stops at its first failure. `errors` then has that failure under the prefix.
+    """
 
     code = "BATCH"
     errors: dict[bytes, FulcrumError]
     """The error of each key that failed."""
+    appended_keys: Sequence[bytes] = ()
+    """The keys of the first values, which `append_many` has appended before the failure."""
 
 
 class LeaseLostError(FulcrumError):

@@ -12,6 +12,7 @@ use crate::dispatch::backoff;
 use crate::dispatch::contexts::KnownKeyspaces;
 use crate::dispatch::current_id::{CurrentId, IdState};
 use crate::dispatch::history::CallHistory;
+use crate::dispatch::mirrors::{Mirrors, WriteNotice};
 use crate::dispatch::repeats::{RepeatRules, WriteKinds};
 use crate::dispatch::retry::{FinalError, Retries, RetryDecision, describe_failure};
 use crate::dispatch::unary::{ItemErrors, Unary};
@@ -25,6 +26,7 @@ use futures::future::BoxFuture;
 use planned_changes::PlannedChanges;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// The state that all clones of a client and all their handles share.
@@ -33,6 +35,9 @@ pub(crate) struct ClientInner {
     pub(crate) routers: Routers,
     pub(crate) current_id: CurrentId,
     pub(crate) keyspaces: KnownKeyspaces,
+    pub(crate) mirrors: Mirrors,
+    /// Each call that renews or ends the snapshot of a read holds a receiver.
+    pub(crate) background_calls: watch::Sender<()>,
     planned: PlannedChanges,
     /// For the tasks in `planned`.
     this: Weak<Self>,
@@ -46,6 +51,8 @@ impl ClientInner {
             routers,
             current_id: CurrentId::default(),
             keyspaces: KnownKeyspaces::default(),
+            mirrors: Mirrors::default(),
+            background_calls: watch::Sender::new(()),
             planned: PlannedChanges::default(),
             this: this.clone(),
         }))
@@ -53,10 +60,13 @@ impl ClientInner {
 
     /// Sends a request. Retries until it succeeds, fails permanently or runs out of time.
     pub(crate) async fn call<Q: Unary>(&self, request: &Q, until: Instant) -> Result<Q::Answer, FinalError> {
-        self.call_with(request, until, request.retries(), &CallHistory::new()).await
+        let notice = WriteNotice::new(|| request.note_writes(&self.mirrors));
+        let result = self.call_with(request, until, request.retries(), &CallHistory::new()).await;
+        notice.end(matches!(result, Ok(_) | Err(FinalError::Unknown(_))));
+        result
     }
 
-    /// Like [`Self::call`], with its own retry rules, or as a part of a longer call.
+    /// Like [`Self::call`], with its own retry rules, or as a part of a longer call. It tells no mirror.
     pub(crate) async fn call_with<Q: Unary>(
         &self,
         request: &Q,

@@ -71,6 +71,7 @@ impl<'a> WriteKinds<'a> {
             Op::BatchWrite(batch) => Some(Self::of_batch(batch)),
             Op::Put(put) => Some(Self::put(&put.keyspace, &put.context)),
             Op::Delete(delete) => Some(Self::put(&delete.keyspace, &delete.context)),
+            Op::Append(append) => Some(Self::put(&append.keyspace, &[])),
             Op::Increment(increment) => Some(Self::increment(&increment.keyspace)),
         }
     }

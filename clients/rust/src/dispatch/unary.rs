@@ -7,6 +7,7 @@ mod methods;
 use crate::connection::link::Link;
 use crate::connection::rpc::{Telemetry, request_failure};
 use crate::connection::transport::Transport;
+use crate::dispatch::mirrors::Mirrors;
 use crate::dispatch::repeats::WriteKinds;
 use crate::dispatch::retry::Retries;
 use fulcrum_types::{AttemptError, RequestError, TraceContext};
@@ -85,6 +86,9 @@ pub(crate) trait Unary: Message + Clone {
     fn writes(&self) -> Option<WriteKinds<'_>> {
         None
     }
+
+    /// Tells the client's mirrors which keys the request writes.
+    fn note_writes(&self, _mirrors: &Mirrors) {}
 }
 
 /// Sends a request once, as a gRPC call of its own.

@@ -1,8 +1,10 @@
 //! Typed values. A [`TypedKeyspace`] sends the requests of a [`Keyspace`], and converts their values with a codec.
 
+mod mirror;
 mod reads;
 mod snapshot;
 
+pub use mirror::TypedMirror;
 pub use reads::{Typed, TypedEvent, TypedEvents, TypedPage};
 pub use snapshot::TypedSnapshotKeyspace;
 
@@ -12,13 +14,13 @@ use crate::requests::batch_write::BatchWrite;
 use crate::requests::get::{BatchGet, Get};
 use crate::requests::scan::{Range, Scan};
 use crate::requests::write::{ConditionalWrite, Write};
-use crate::values::answer::WriteResult;
+use crate::values::answer::{BatchGetResult, GetResult, WriteResult};
 use crate::values::codec::{Codec, CodecError, Json, Text};
 use crate::values::error::Error;
 use crate::values::session::Session;
 use bytes::Bytes;
 use fulcrum_keys::{IntoBytes, TupleKey};
-use fulcrum_types::{Condition, Level, Mutation, Sibling, Version, VersionedValue, WriteOp};
+use fulcrum_types::{Condition, Level, Mutation, Receipt, Sibling, Version, VersionedValue, WriteOp};
 use std::borrow::Borrow;
 use std::time::Duration;
 
@@ -68,6 +70,25 @@ impl<T> Entry<T> {
     pub(crate) fn decode(codec: &impl Codec<Value = T>, key: Bytes, stored: &VersionedValue) -> Result<Self, Error> {
         let value = decode(codec, &key, &stored.value)?;
         Ok(Self { key, value, version: stored.version, expires_at_ms: stored.expires_at_ms })
+    }
+
+    fn decode_result(codec: &impl Codec<Value = T>, found: GetResult) -> Result<(Option<Self>, Receipt), Error> {
+        let entry = found.value.map(|stored| Self::decode(codec, found.key, &stored));
+        Ok((entry.transpose()?, found.receipt))
+    }
+
+    /// Fails if a key has failed.
+    fn decode_batch(
+        codec: &impl Codec<Value = T>,
+        keys: Vec<Bytes>,
+        batch: BatchGetResult,
+    ) -> Result<Vec<Option<Self>>, Error> {
+        let mut entries = Vec::with_capacity(keys.len());
+        for (key, item) in keys.into_iter().zip(batch.items) {
+            let stored = item.map_err(Error::Request)?;
+            entries.push(stored.map(|stored| Self::decode(codec, key, &stored)).transpose()?);
+        }
+        Ok(entries)
     }
 }
 
@@ -197,7 +218,7 @@ impl<C: Codec> TypedKeyspace<C> {
     }
 
     /// Returns the request that sets any number of keys. The values never expire, unless
-    /// [`BatchWrite::keep_expiry`] follows. See [`Keyspace::batch_write`].
+    /// [`BatchWrite::keep_expiry`] follows. [`BatchWrite::only_if`] adds conditions. See [`Keyspace::batch_write`].
     ///
     /// # Errors
     /// [`Error::Codec`] if a value cannot be encoded.

@@ -106,7 +106,8 @@ pub struct Watch {
 #[derive(Clone)]
 enum Start {
     Now,
-    CurrentValues,
+    /// With the current values after this key. The empty key precedes all others.
+    CurrentValues(Bytes),
     Token(WatchToken),
     Snapshot(Bytes),
 }
@@ -182,8 +183,12 @@ impl Watch {
     }
 
     /// Reports all current values first, then their changes.
-    pub fn with_current(mut self) -> Self {
-        self.start = Start::CurrentValues;
+    pub fn with_current(self) -> Self {
+        self.with_current_after(Bytes::new())
+    }
+
+    pub(crate) fn with_current_after(mut self, key: Bytes) -> Self {
+        self.start = Start::CurrentValues(key);
         self
     }
 
@@ -202,7 +207,8 @@ impl Watch {
     #[must_use]
     pub fn events(self) -> WatchEvents {
         let token = if let Start::Token(token) = &self.start { Some(token.clone()) } else { None };
-        let is_loading = token.as_ref().map_or(matches!(self.start, Start::CurrentValues), |token| token.is_loading());
+        let is_loading =
+            token.as_ref().map_or(matches!(self.start, Start::CurrentValues(_)), |token| token.is_loading());
         let token = Arc::new(Mutex::new(token));
         let active = ActiveWatch {
             last_contact: Instant::now(),
@@ -231,7 +237,11 @@ impl Watch {
         v1::WatchRequest {
             keyspace: self.keyspace.name.clone(),
             keys: self.keys.clone(),
-            include_current: matches!(self.start, Start::CurrentValues) && token.is_none(),
+            include_current: matches!(self.start, Start::CurrentValues(_)) && token.is_none(),
+            current_after: match &self.start {
+                Start::CurrentValues(key) if token.is_none() => key.clone(),
+                _ => Bytes::new(),
+            },
             after_snapshot: match &self.start {
                 Start::Snapshot(snapshot) if token.is_none() => snapshot.clone(),
                 _ => Bytes::new(),

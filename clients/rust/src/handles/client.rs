@@ -6,7 +6,7 @@ use crate::values::answer::Outcome;
 use crate::values::error::Error;
 use crate::values::unfinished::UnfinishedWrite;
 use fulcrum_api::wire::v1;
-use fulcrum_types::OutcomeResponse;
+use fulcrum_types::{KeyRange, OutcomeResponse};
 use std::sync::Arc;
 
 /// A client. Clones are cheap and share connections and the client id. Works on any tokio runtime, including
@@ -66,6 +66,12 @@ impl Client {
         self.inner.time_ms(self.inner.until(None)).await
     }
 
+    /// Waits for the calls with which long scans, counts and batches renew and end their snapshots. Call it shortly
+    /// before the runtime stops. Otherwise such a snapshot can last for 10 more minutes.
+    pub async fn await_background_calls(&self) {
+        self.inner.background_calls.closed().await;
+    }
+
     /// Looks up the outcome of a write whose response was lost.
     ///
     /// ```no_run
@@ -82,6 +88,15 @@ impl Client {
     /// [`Error::Request`] if the keyspace is leaderless, or if the group has no primary before the deadline.
     /// [`Error::Unreachable`] if no router answers before the deadline.
     pub async fn outcome(&self, write: &UnfinishedWrite) -> Result<Outcome, Error> {
+        let outcome = self.look_up(write).await?;
+        // The write may have been applied after its call had ended. The lookup names only one key of a batch.
+        if matches!(outcome, Outcome::Known(_)) {
+            self.inner.mirrors.note_range_write(Some(&write.keyspace), &KeyRange::default());
+        }
+        Ok(outcome)
+    }
+
+    async fn look_up(&self, write: &UnfinishedWrite) -> Result<Outcome, Error> {
         if let Some(commit) = &write.commit {
             let settle = false;
             let answer = self.inner.call(&commit.transaction.request(settle), self.inner.until(None)).await?;

@@ -53,6 +53,7 @@ impl Keyspace {
             allows_torn: false,
             session: None,
             snapshot: None,
+            of_mirror: None,
             deadline: None,
             read_quorum: 0,
             write_quorum: 0,

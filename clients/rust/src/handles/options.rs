@@ -28,6 +28,8 @@ pub(crate) struct RequestOptions {
     pub(crate) latency_target: Option<Duration>,
     pub(crate) session: Option<Session>,
     pub(crate) snapshot: Option<Arc<OpenSnapshot>>,
+    /// Replaces all other options of a read that a mirror sends to a router.
+    pub(crate) of_mirror: Option<Box<v1::ReadOptions>>,
     /// Whether a batch or a scan may show a part of a transaction.
     pub(crate) allows_torn: bool,
     pub(crate) deadline: Option<Duration>,
@@ -42,6 +44,9 @@ pub(crate) struct RequestOptions {
 impl RequestOptions {
     /// Returns `None` if the keyspace's defaults apply.
     pub(crate) fn read_options(&self) -> Option<v1::ReadOptions> {
+        if let Some(options) = &self.of_mirror {
+            return Some((**options).clone());
+        }
         let has_levels = self.level.is_some() || !self.acceptable.is_empty() || self.allows_torn;
         if !has_levels && self.session.is_none() && self.read_quorum == 0 && self.snapshot.is_none() {
             return None;
@@ -55,6 +60,7 @@ impl RequestOptions {
             read_quorum: self.read_quorum,
             snapshot: self.snapshot.as_ref().map(|snapshot| snapshot.token.clone()).unwrap_or_default(),
             allow_torn: self.allows_torn,
+            silent_groups: Vec::new(),
         })
     }
 

@@ -21,9 +21,11 @@ use crate::values::unfinished::UnfinishedWrite;
 use bytes::Bytes;
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::key::{bytes_of, validate_batch};
+use fulcrum_keys::IntoBytes;
+use fulcrum_keys::text::show_key;
 use fulcrum_types::{Condition, Level, Mutation, RequestError, WriteOp, WriteOutcome};
 use futures::future::BoxFuture;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -52,6 +54,7 @@ pub struct BatchWrite<'a> {
     keyspace: &'a Keyspace,
     options: RequestOptions,
     ops: Vec<WriteOp>,
+    conditions: BTreeMap<Bytes, Condition>,
     is_blind: bool,
 }
 
@@ -60,7 +63,7 @@ impl<'a> BatchWrite<'a> {
     write_quorum_method!();
 
     pub(crate) fn new(keyspace: &'a Keyspace, ops: Vec<WriteOp>) -> Self {
-        Self { keyspace, options: keyspace.options.clone(), ops, is_blind: false }
+        Self { keyspace, options: keyspace.options.clone(), ops, conditions: BTreeMap::new(), is_blind: false }
     }
 
     /// Sends the writes as they are, without reading contexts first. See [`Write::blind`](crate::Write::blind).
@@ -80,6 +83,26 @@ impl<'a> BatchWrite<'a> {
         self
     }
 
+    /// Gives the writes of these keys a condition. A condition that does not hold fails only its own write. A key that
+    /// the batch does not write is an error, and nothing is sent then.
+    pub fn only_if(mut self, conditions: impl IntoIterator<Item = (impl IntoBytes, Condition)>) -> Self {
+        self.conditions.extend(conditions.into_iter().map(|(key, condition)| (key.into_bytes(), condition)));
+        self
+    }
+
+    fn attach_conditions(&mut self) -> Result<(), Error> {
+        let mut unused: BTreeSet<&Bytes> = self.conditions.keys().collect();
+        for op in &mut self.ops {
+            if let Some(condition) = self.conditions.get(&op.key) {
+                op.condition = condition.clone();
+                unused.remove(&op.key);
+            }
+        }
+        let Some(key) = unused.first() else { return Ok(()) };
+        let advice = "nothing was sent; give conditions only for keys of the batch";
+        Err(Error::invalid(&format!("the batch does not write {}, which has a condition; {advice}", show_key(key))))
+    }
+
     async fn send(self) -> Result<BatchWriteResult, Error> {
         let written = self.outcomes().await?;
         if written.failures().next().is_some() {
@@ -92,8 +115,9 @@ impl<'a> BatchWrite<'a> {
     ///
     /// # Errors
     /// As for [`Write::send`](crate::Write::send), if the batch has failed as a whole.
-    pub async fn outcomes(self) -> Result<BatchWriteResult, Error> {
+    pub async fn outcomes(mut self) -> Result<BatchWriteResult, Error> {
         check_outside_transaction()?;
+        self.attach_conditions()?;
         self.ops.iter().try_for_each(|op| check_ttl_of(&op.mutation))?;
         let until = self.keyspace.client.inner.until(self.options.deadline);
         if validate_batch(self.ops.len(), self.ops.iter().map(bytes_of).sum()).is_ok() {
@@ -133,7 +157,8 @@ impl<'a> BatchWrite<'a> {
 
     /// Whether the client must supply the context of this write in a leaderless keyspace.
     fn needs_context(&self, op: &WriteOp) -> bool {
-        !self.is_blind && op.context.is_empty() && op.condition == Condition::None && !op.is_increment()
+        let replaces = !op.is_increment() && !op.mutation.is_append();
+        !self.is_blind && op.context.is_empty() && op.condition == Condition::None && replaces
     }
 
     /// Reads the missing contexts, and sends the writes whose context could be read.

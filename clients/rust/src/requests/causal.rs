@@ -22,7 +22,7 @@ use tokio::time::Instant;
 /// How a write gets its causal context.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ContextPlan {
-    /// The write is an increment, has a condition, or has the caller's own context.
+    /// The write is an increment or an append, has a condition, or has the caller's own context.
     Unneeded,
     /// The keyspace was ordered in the last response, so the write has no context. Its receipt must confirm the mode.
     AssumeOrdered,
@@ -109,12 +109,13 @@ impl ClientInner {
         }
     }
 
-    /// Sends a put, delete or increment as it is.
+    /// Sends a put, delete, increment or append as it is.
     async fn call_write(&self, op: &Op, until: Instant) -> Result<v1::WriteResponse, FinalError> {
         match op {
             Op::Put(put) => self.call(put, until).await,
             Op::Delete(delete) => self.call(delete, until).await,
             Op::Increment(increment) => self.call(increment, until).await,
+            Op::Append(append) => self.call(append, until).await,
             Op::Get(_) | Op::BatchGet(_) | Op::BatchWrite(_) | Op::Scan(_) | Op::WriteLock(_) => {
                 Err(FinalError::Rejected(RequestError::Invalid {
                     reason: "internal error: a get or a batch was handled as a write of one key".into(),

@@ -3,6 +3,7 @@
 //! If the stream breaks, the client continues after the last reported page, at any router.
 
 use crate::connection::rpc::{self, Telemetry};
+use crate::dispatch::mirrors::WriteNotice;
 use crate::dispatch::pages::Pages;
 use crate::handles::keyspace::Keyspace;
 use crate::handles::options::RequestOptions;
@@ -14,7 +15,7 @@ use crate::values::error::Error;
 use bytes::Bytes;
 use fulcrum_api::wire::v1;
 use fulcrum_keys::IntoBytes;
-use fulcrum_types::{GroupId, Receipt, RequestError};
+use fulcrum_types::{GroupId, KeyRange, Receipt, RequestError};
 use futures::future::BoxFuture;
 use futures::stream::{self, Stream};
 use std::collections::BTreeMap;
@@ -52,7 +53,7 @@ impl Keyspace {
 pub struct DeleteProgress {
     /// Number of deleted keys. See [`Self::is_lower_bound`].
     pub deleted: u64,
-    /// Number of keys that remain, because they were written between the scan and the delete.
+    /// Number of keys that remain, because they were written after the start.
     pub skipped: u64,
     /// Whether the counts can be too low, because a router or a connection failed before it reported a page.
     pub is_lower_bound: bool,
@@ -64,8 +65,9 @@ pub struct DeleteProgress {
 
 /// A range delete. Await it, or read its [`progress`](DeleteRange::progress).
 ///
-/// It deletes every key that existed at its start and was not written since. It is not atomic. It needs the rights
-/// `read` and `write`. Dropping it stops the router, which may already have deleted further pages.
+/// It deletes every key that existed at its start and was not written since. It is not atomic. Except in
+/// `leaderless`, it spares every write that began after its first progress, also with [`DeleteRange::after`]. It needs
+/// the rights `read` and `write`. Dropping it stops the router, which may already have deleted further pages.
 ///
 /// ```no_run
 /// # async fn example(shop: fulcrum_client::Keyspace) -> Result<(), fulcrum_client::Error> {
@@ -207,8 +209,13 @@ impl ActiveDelete {
         };
 
         self.pages.begin_page(Instant::now() + page_time);
-        let page = self.pages.next(inner, open).await?;
-        self.add_to_totals(page)
+        let notice = WriteNotice::new(|| {
+            let keys = KeyRange::prefix(&range.prefix).intersect(KeyRange::new(range.start.clone(), range.end.clone()));
+            inner.mirrors.note_range_write(Some(&keyspace.name), &keys);
+        });
+        let page = self.pages.next(inner, open).await;
+        notice.end(!matches!(page, Err(Error::Unreachable { .. })));
+        self.add_to_totals(page?)
     }
 
     /// Records a page. An empty resume token marks the last one.

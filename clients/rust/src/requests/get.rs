@@ -1,6 +1,7 @@
 //! Requests that read keys by name: gets and batches of gets. Each has a variant that returns all siblings.
 
 use crate::dispatch::history::CallHistory;
+use crate::dispatch::read_snapshot::ReadSnapshot;
 use crate::dispatch::retry::Retries;
 use crate::handles::keyspace::Keyspace;
 use crate::handles::options::{
@@ -187,7 +188,7 @@ impl<'a> BatchGet<'a> {
         note_plain_read(|reads| reads.add_keys(&self.keyspace.name, &self.keys));
         let mut moment = Bytes::new();
         match self.fetch_all(&mut moment, until).await {
-            // A keyspace's first transaction ends a moment without a snapshot. The next attempt gets a snapshot.
+            // The moment has ended between two calls. The caller has seen nothing yet, so a new one serves as well.
             Err(Error::Request(RequestError::NotWhole { .. })) if !moment.is_empty() => {
                 self.fetch_all(&mut Bytes::new(), until).await
             }
@@ -205,7 +206,8 @@ impl<'a> BatchGet<'a> {
     /// Asks again for the values that did not fit into a response, as long as that makes progress.
     async fn fetch_all(&self, moment: &mut Bytes, until: Instant) -> Result<v1::BatchGetResponse, Error> {
         let history = CallHistory::new();
-        let mut answer = self.fetch(&self.keys, moment, until, &history).await?;
+        let snapshot = ReadSnapshot::new(self.keyspace.client.inner.clone());
+        let mut answer = self.fetch(&self.keys, moment, &snapshot, until, &history).await?;
         let mut asked = self.keys.len();
         loop {
             let omitted: Vec<_> =
@@ -216,7 +218,7 @@ impl<'a> BatchGet<'a> {
 
             asked = omitted.len();
             let keys: Vec<Bytes> = omitted.iter().map(|(key, _)| Bytes::clone(key)).collect();
-            let rest = self.fetch(&keys, moment, until, &history).await?;
+            let rest = self.fetch(&keys, moment, &snapshot, until, &history).await?;
             for ((_, item), found) in omitted.into_iter().zip(rest.items) {
                 *item = found;
             }
@@ -229,6 +231,7 @@ impl<'a> BatchGet<'a> {
         &self,
         keys: &[Bytes],
         moment: &mut Bytes,
+        snapshot: &ReadSnapshot,
         until: Instant,
         history: &CallHistory,
     ) -> Result<v1::BatchGetResponse, Error> {
@@ -243,7 +246,9 @@ impl<'a> BatchGet<'a> {
                 has_more: chunks.peek().is_some(),
                 moment: moment.clone(),
             };
+            snapshot.keep();
             let part = inner.call_with(&request, until, Retries::for_read(), history).await?;
+            snapshot.observe(&part.snapshot);
             if part.items.iter().any(has_failed) {
                 history.fail_for_good();
             }

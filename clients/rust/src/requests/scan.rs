@@ -3,11 +3,12 @@
 //! Each page carries a resume token, which is valid at any router. If a stream breaks, the client resumes the scan
 //! with it. A caller can also store the token and resume in another process.
 //!
-//! At `linearizable`, a scan is whole: it has exactly the transactions of one moment. That moment can end after 10
-//! minutes without use. A token then needs [`Scan::allow_torn`].
+//! At `linearizable`, a scan is whole: it has exactly the transactions of one moment. That moment ends with the
+//! scan, or after 10 minutes in which the caller takes no row or page. A token then needs [`Scan::allow_torn`].
 
 use crate::connection::rpc::{self, Telemetry};
 use crate::dispatch::pages::Pages;
+use crate::dispatch::read_snapshot::ReadSnapshot;
 use crate::handles::keyspace::Keyspace;
 use crate::handles::options::{RequestOptions, allow_torn_method, deadline_method, level_methods};
 use crate::requests::outside::{is_in_transaction, note_plain_read};
@@ -19,6 +20,7 @@ use fulcrum_api::wire::{Malformed, v1};
 use fulcrum_keys::{IntoBytes, TupleKey, validate_bounds, validate_within_prefix};
 use fulcrum_types::{Direction, KeyRange, Level, Receipt, VersionedValue};
 use futures::stream::{self, Stream, TryStreamExt};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -265,7 +267,7 @@ impl Scan {
     /// [`Error::Request`] if the keyspace does not exist, or if a group does not answer before the deadline.
     pub async fn count(mut self) -> Result<u64, Error> {
         self.count_only = true;
-        self.pages().try_fold(0, |keys, page| std::future::ready(Ok(keys + page.keys))).await
+        self.pages_without_resuming().try_fold(0, |keys, page| std::future::ready(Ok(keys + page.keys))).await
     }
 
     /// Returns the rows in order. The deadline applies to each page, not to the whole scan.
@@ -273,37 +275,36 @@ impl Scan {
     /// # Errors
     /// As for [`Scan::pages`].
     pub fn rows(self) -> impl Stream<Item = Result<Row, Error>> + Send + 'static {
-        let rows_of = |(page, coverage): (Page, Option<Coverage>)| {
+        let rows_of = |CoveredPage { page, coverage, snapshot }| {
             let mut rows = page.rows.into_iter();
             stream::iter(std::iter::from_fn(move || {
                 let row = rows.next();
+                snapshot.keep();
                 if let Some(coverage) = &coverage {
                     coverage.note(row.as_ref());
                 }
                 row.map(Ok)
             }))
         };
-        self.covered_pages().map_ok(rows_of).try_flatten()
+        self.covered_pages(Tokens::Hidden).map_ok(rows_of).try_flatten()
     }
 
     /// Returns the pages, with their receipts and resume tokens. The deadline applies to each page, not to the whole
-    /// scan.
+    /// scan. If the caller stops before the end of the range, the scan's moment stays for the token.
     ///
     /// # Errors
     /// As for [`Scan::count`]. [`RequestError::HistoryLost`](crate::RequestError::HistoryLost) if the resume token
     /// belongs to another cluster or keyspace. An error ends the stream.
     pub fn pages(self) -> impl Stream<Item = Result<Page, Error>> + Send + 'static {
-        self.covered_pages().map_ok(|(page, coverage)| {
-            if let Some(coverage) = coverage {
-                coverage.note(page.rows.last());
-                coverage.note(None);
-            }
-            page
-        })
+        self.covered_pages(Tokens::Returned).map_ok(CoveredPage::take)
     }
 
-    /// Returns the pages. Inside the closure of a transaction, each has its coverage.
-    fn covered_pages(self) -> impl Stream<Item = Result<(Page, Option<Coverage>), Error>> + Send + 'static {
+    /// Like [`Scan::pages`], for a caller that passes no token on.
+    pub(crate) fn pages_without_resuming(self) -> impl Stream<Item = Result<Page, Error>> + Send + 'static {
+        self.covered_pages(Tokens::Hidden).map_ok(CoveredPage::take)
+    }
+
+    fn covered_pages(self, tokens: Tokens) -> impl Stream<Item = Result<CoveredPage, Error>> + Send + 'static {
         let inner = &self.keyspace.client.inner;
         let span = match self.limit {
             Some(0) => Span::none(),
@@ -314,14 +315,43 @@ impl Scan {
             tries_shared_stream: self.limit.is_some_and(|rows| rows <= SHORT_ROWS),
             is_finished: self.limit == Some(0),
             pages: Pages::new(inner.until(self.options.deadline)).with_span(span),
+            snapshot: Arc::new(ReadSnapshot::new(inner.clone())),
+            tokens,
+            may_be_resumed: !self.resume.is_empty(),
             scan: self,
         };
 
         stream::try_unfold(cursor, |mut cursor| async move {
             let Some(page) = cursor.next().await? else { return Ok(None) };
             let coverage = if is_in_transaction() { Some(cursor.coverage(&page)?) } else { None };
-            Ok(Some(((page, coverage), cursor)))
+            Ok(Some((CoveredPage { page, coverage, snapshot: cursor.snapshot.clone() }, cursor)))
         })
+    }
+}
+
+/// Whether the application gets the resume tokens of the pages.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Tokens {
+    Returned,
+    Hidden,
+}
+
+/// A page that the caller has not received yet.
+struct CoveredPage {
+    page: Page,
+    /// Set inside the closure of a transaction.
+    coverage: Option<Coverage>,
+    snapshot: Arc<ReadSnapshot>,
+}
+
+impl CoveredPage {
+    /// Returns the whole page to the caller.
+    fn take(self) -> Page {
+        if let Some(coverage) = self.coverage {
+            coverage.note(self.page.rows.last());
+            coverage.note(None);
+        }
+        self.page
     }
 }
 
@@ -354,6 +384,18 @@ struct ScanCursor {
     tries_shared_stream: bool,
     is_finished: bool,
     pages: Pages<v1::ScanPage>,
+    snapshot: Arc<ReadSnapshot>,
+    tokens: Tokens,
+    /// Whether the application has a token, with which it may continue at the same snapshot.
+    may_be_resumed: bool,
+}
+
+impl Drop for ScanCursor {
+    fn drop(&mut self) {
+        if self.may_be_resumed {
+            self.snapshot.leave();
+        }
+    }
 }
 
 impl ScanCursor {
@@ -362,6 +404,7 @@ impl ScanCursor {
         if self.is_finished {
             return Ok(None);
         }
+        self.snapshot.keep();
         let scan = &self.scan;
         let request = self.request()?;
         // Each page gets the whole deadline. The time that the caller has spent on the previous one does not count.
@@ -415,6 +458,7 @@ impl ScanCursor {
 
     /// Moves the cursor behind a page that has arrived.
     fn advance(&mut self, wire: v1::ScanPage) -> Result<Page, Error> {
+        self.snapshot.observe(&wire.snapshot);
         // A cached causal context is outdated if the scan has seen another one.
         for row in &wire.rows {
             self.scan.options.contexts.forget_if_different(&row.key, &row.context);
@@ -431,6 +475,10 @@ impl ScanCursor {
             None => self.is_finished = true,
         }
         self.is_finished |= self.keys_left == Some(0);
+        self.may_be_resumed = page.resume.is_some() && (self.may_be_resumed || self.tokens == Tokens::Returned);
+        if self.is_finished && !self.may_be_resumed {
+            self.snapshot.end();
+        }
         if self.is_finished {
             self.pages.end_span();
         }

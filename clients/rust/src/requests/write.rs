@@ -1,4 +1,4 @@
-//! Requests that change one key: puts, deletes and increments.
+//! Requests that change one key: puts, deletes, increments and appends.
 //!
 //! A write passes these steps:
 //!
@@ -7,6 +7,7 @@
 //! 3. The client sends the write, with one idempotency key for all attempts. [`wire`] builds the message.
 //! 4. A [`SentWrite`] converts the response, and records it in the session and the known contexts.
 
+pub(crate) mod append;
 mod conditional;
 mod wire;
 
@@ -23,7 +24,7 @@ use crate::values::error::Error;
 use crate::values::siblings::SiblingsResult;
 use crate::values::ttl::check_ttl_of;
 use bytes::Bytes;
-use fulcrum_types::{Condition, Mutation, WriteOp};
+use fulcrum_types::{Condition, Increment, Mutation, WriteOp};
 use futures::future::BoxFuture;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -70,7 +71,7 @@ impl<'a> Write<'a> {
     }
 
     /// Applies the write only if the condition holds. [`WriteResult::applied`] tells whether the write was applied.
-    /// Leaderless keyspaces have no conditions, and increments have only [`Write::at_least`].
+    /// Leaderless keyspaces have no conditions, and increments have only bounds.
     pub fn only_if(mut self, condition: Condition) -> ConditionalWrite<'a> {
         self.op.condition = condition;
         ConditionalWrite(self)
@@ -105,7 +106,11 @@ impl<'a> Write<'a> {
     /// clocks. For an increment, the time applies only if it creates the key, and the keyspace must be ordered. A
     /// time of 0 is invalid, and so is an expiry of a delete.
     pub fn expires_in(mut self, after: Duration) -> Self {
-        let (Mutation::Put { ttl, .. } | Mutation::Increment { ttl, .. }) = &mut self.op.mutation else {
+        let (Mutation::Put { ttl, .. }
+        | Mutation::Append { ttl, .. }
+        | Mutation::Increment { ttl, .. }
+        | Mutation::IncrementUpTo { ttl, .. }) = &mut self.op.mutation
+        else {
             let reason = "`expires_in` fits no delete, and no put with `expires_at_ms` or `keep_expiry`; nothing was \
                           written; omit it";
             return self.failing_with(Error::invalid(reason));
@@ -116,12 +121,21 @@ impl<'a> Write<'a> {
 
     /// Applies an increment only if the counter then has at least this value. [`WriteResult::applied`] tells whether it
     /// was applied. The keyspace must be ordered. A put or delete with a bound is invalid.
-    pub fn at_least(mut self, bound: i64) -> ConditionalWrite<'a> {
-        let Mutation::Increment { at_least, .. } = &mut self.op.mutation else {
-            let reason = "only an increment has `at_least`; nothing was written; use `only_if`";
+    pub fn at_least(self, bound: i64) -> ConditionalWrite<'a> {
+        self.bounded(|increment| Increment { at_least: Some(bound), ..increment })
+    }
+
+    /// Like [`Write::at_least`], but the upper bound.
+    pub fn at_most(self, bound: i64) -> ConditionalWrite<'a> {
+        self.bounded(|increment| Increment { at_most: Some(bound), ..increment })
+    }
+
+    fn bounded(mut self, add_bound: impl FnOnce(Increment) -> Increment) -> ConditionalWrite<'a> {
+        let Some(increment) = self.op.mutation.as_increment() else {
+            let reason = "only an increment has `at_least` and `at_most`; nothing was written; use `only_if`";
             return ConditionalWrite(self.failing_with(Error::invalid(reason)));
         };
-        *at_least = Some(bound);
+        self.op.mutation = add_bound(increment).into();
         ConditionalWrite(self)
     }
 
@@ -204,7 +218,7 @@ impl<'a> Write<'a> {
 
         let has_context = !self.op.context.is_empty();
         if self.op.is_increment() && (self.has_condition() || has_context) {
-            let reason = "an increment has no context, and no condition except `at_least`; it was not sent; omit them";
+            let reason = "an increment has no context, and no condition except its bounds; it was not sent; omit them";
             return Err(Error::Config { reason: reason.into() });
         }
         Ok(())
@@ -231,7 +245,7 @@ impl<'a> Write<'a> {
 
         // All other writes learn the mode. It decides whether the caller can look up an unknown outcome.
         let is_leaderless = self.keyspace.is_leaderless(until).await?;
-        if self.op.is_increment() || self.has_chosen_context {
+        if self.op.is_increment() || self.op.mutation.is_append() || self.has_chosen_context {
             return Ok(ContextPlan::Unneeded);
         }
 

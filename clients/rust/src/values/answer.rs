@@ -1,6 +1,6 @@
 //! Responses: the value or outcome of a request, and the receipts that prove it.
 
-use crate::values::batch_outcomes::{BatchWriteResult, is_applied};
+use crate::values::batch_outcomes::BatchWriteResult;
 use crate::values::client_id::IdempotencyKeyGuard;
 use crate::values::error::Error;
 use crate::values::siblings::SiblingsResult;
@@ -82,6 +82,9 @@ fn conflict(key: &Bytes, siblings: Vec<v1::Value>, context: Bytes, receipt: Rece
 pub struct WriteResult {
     /// Whether the write was applied or its condition did not hold.
     pub outcome: WriteOutcome,
+    /// After an increment, also a refused one: when the counter expires, in milliseconds since the Unix epoch.
+    /// 0 means never. Always 0 after other writes.
+    pub expires_at_ms: u64,
     /// The receipt, which shows the replicas that acknowledged the write.
     pub receipt: Receipt,
     /// The idempotency key under which the servers know the write. All zero if an update has used a transaction.
@@ -91,13 +94,14 @@ pub struct WriteResult {
 impl WriteResult {
     pub(crate) fn from_wire(wire: v1::WriteResponse, idempotency: IdempotencyKey) -> Result<Self, Error> {
         let outcome = wire.outcome.ok_or_else(|| Malformed::missing("outcome"))?;
-        Ok(Self { outcome: outcome.try_into()?, receipt: receipt(wire.receipt)?, idempotency })
+        let expires_at_ms = expiry_of(&outcome);
+        Ok(Self { outcome: outcome.try_into()?, expires_at_ms, receipt: receipt(wire.receipt)?, idempotency })
     }
 
     /// Whether the write was applied.
     #[must_use]
     pub fn applied(&self) -> bool {
-        is_applied(&self.outcome)
+        self.outcome.is_applied()
     }
 
     /// The current version of the key. If the write was applied, this is the new version. Otherwise it is the version
@@ -108,9 +112,8 @@ impl WriteResult {
             return None;
         }
         match &self.outcome {
-            WriteOutcome::Applied { version, .. } | WriteOutcome::Incremented { version, .. } => Some(*version),
             WriteOutcome::ConditionFailed { current } => *current,
-            _ => None,
+            outcome => outcome.written_version(),
         }
     }
 
@@ -139,6 +142,15 @@ impl WriteResult {
             WriteOutcome::Incremented { value, .. } => Some(value),
             _ => None,
         }
+    }
+}
+
+/// Returns the expiry of the counter that an outcome concerns, or 0.
+pub(crate) fn expiry_of(wire: &v1::WriteOutcome) -> u64 {
+    match &wire.outcome {
+        Some(v1::write_outcome::Outcome::Incremented(counter)) => counter.expires_at_ms,
+        Some(v1::write_outcome::Outcome::ConditionFailed(refused)) => refused.expires_at_ms,
+        _ => 0,
     }
 }
 

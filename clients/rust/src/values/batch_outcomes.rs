@@ -17,13 +17,13 @@ pub struct BatchWriteResult {
 impl BatchWriteResult {
     /// Returns the items of the writes that have failed, or whose condition did not hold.
     pub(crate) fn failures(&self) -> impl Iterator<Item = &Result<WriteOutcome, RequestError>> {
-        self.items.iter().filter(|item| !item.as_ref().is_ok_and(is_applied))
+        self.items.iter().filter(|item| !item.as_ref().is_ok_and(WriteOutcome::is_applied))
     }
 
     /// What to do about the failures. A batch that may have applied a write must not simply be sent again.
     pub(crate) fn action(&self) -> ErrorAction {
         let mut actions = self.items.iter().map(|item| match item {
-            Ok(outcome) if is_applied(outcome) => ErrorAction::CheckOutcome,
+            Ok(outcome) if outcome.is_applied() => ErrorAction::CheckOutcome,
             Ok(_) => ErrorAction::FixRequest,
             Err(error) => error.action(),
         });
@@ -40,8 +40,4 @@ impl BatchWriteResult {
         };
         format!("{} of {} writes failed (the first: {first})", self.failures().count(), self.items.len())
     }
-}
-
-pub(crate) fn is_applied(outcome: &WriteOutcome) -> bool {
-    matches!(outcome, WriteOutcome::Applied { .. } | WriteOutcome::Stored { .. } | WriteOutcome::Incremented { .. })
 }

@@ -15,9 +15,11 @@ pub(crate) fn check_ttl(ttl: Duration) -> Result<(), Error> {
 /// Like [`check_ttl`], for the time to live of any write.
 pub(crate) fn check_ttl_of(mutation: &Mutation) -> Result<(), Error> {
     match *mutation {
-        Mutation::Put { ttl: Some(ttl), .. } | Mutation::Increment { ttl: Some(ttl), .. } | Mutation::Renew { ttl } => {
-            check_ttl(ttl)
-        }
+        Mutation::Put { ttl: Some(ttl), .. }
+        | Mutation::Append { ttl: Some(ttl), .. }
+        | Mutation::Increment { ttl: Some(ttl), .. }
+        | Mutation::IncrementUpTo { ttl: Some(ttl), .. }
+        | Mutation::Renew { ttl } => check_ttl(ttl),
         _ => Ok(()),
     }
 }

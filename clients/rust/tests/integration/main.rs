@@ -4,9 +4,11 @@
 mod contexts;
 mod increments;
 mod links;
+mod mirror;
 mod outside;
 mod pipeline;
 mod promises;
+mod read_snapshots;
 mod shared_stream;
 mod support;
 mod transactions;

@@ -98,6 +98,16 @@ pub struct ServerState {
     /// Sum of all applied increments.
     pub counter: i64,
     pub transactions: FakeTransactions,
+    /// The rows of each page of a scan. The default is 1.
+    pub page_rows: Option<usize>,
+    /// The snapshot that scans and batches get.
+    pub snapshot: bytes::Bytes,
+    /// The names of the calls that have used, renewed or ended it.
+    pub snapshot_calls: Vec<&'static str>,
+    /// The rows or the error for each of the next calls of mirrors.
+    pub mirror_script: VecDeque<Result<Vec<v1::scan_page::Row>, Status>>,
+    pub mirror_calls: Vec<v1::MirrorRequest>,
+    pub is_mirror_silent: bool,
 }
 
 #[derive(Clone)]
@@ -265,21 +275,20 @@ impl FakeServer {
         let wanted = state.values.iter().filter(|(key, _)| key.starts_with(&request.prefix) && behind(key));
         let limit = if request.limit == 0 { usize::MAX } else { request.limit as usize };
         let rows: Vec<_> = wanted.take(limit).collect();
-        let last = rows.len().saturating_sub(1);
+        let row = |(key, value): &(&Vec<u8>, &Vec<u8>)| v1::scan_page::Row {
+            key: key.to_vec().into(),
+            value: Some(v1::Value { value: value.to_vec().into(), version: 1, ..Default::default() }),
+            ..Default::default()
+        };
         let mut pages: Vec<Result<v1::ScanPage, Status>> = Vec::new();
-        for (at, (key, value)) in rows.into_iter().enumerate() {
-            let value = v1::Value { value: value.clone().into(), version: 1, expires_at_ms: 0, written_at_ms: 0 };
-            let token = if at == last { Vec::new() } else { key.clone() };
+        for page in rows.chunks(state.page_rows.unwrap_or(1)) {
+            let token = if page.last() == rows.last() { Vec::new() } else { page[page.len() - 1].0.clone() };
             pages.push(Ok(v1::ScanPage {
-                rows: vec![v1::scan_page::Row {
-                    key: key.clone().into(),
-                    value: Some(value),
-                    siblings: Vec::new(),
-                    context: Default::default(),
-                }],
+                rows: page.iter().map(row).collect(),
                 resume_token: token.into(),
-                count: 1,
+                count: page.len() as u64,
                 receipts: vec![self.receipt(state.index)],
+                snapshot: if pages.is_empty() { state.snapshot.clone() } else { Default::default() },
             }));
         }
         if pages.is_empty() {
@@ -338,8 +347,19 @@ impl Kv for FakeServer {
         conclude(reaction, Response::new(answer)).await
     }
 
-    async fn batch_get(&self, _: Request<v1::BatchGetRequest>) -> Result<Response<v1::BatchGetResponse>, Status> {
-        Err(Status::unimplemented("not implemented by the fake server"))
+    async fn append(&self, _: Request<v1::AppendRequest>) -> Result<Response<v1::WriteResponse>, Status> {
+        Err(Status::unimplemented("the fake server has no feeds"))
+    }
+
+    /// Finds no key.
+    async fn batch_get(&self, request: Request<v1::BatchGetRequest>) -> Result<Response<v1::BatchGetResponse>, Status> {
+        use v1::batch_get_response::{Item, item};
+        let v1::BatchGetRequest { keys, has_more, .. } = request.into_inner();
+        let items =
+            vec![Item { result: Some(item::Result::Missing(Default::default())), ..Default::default() }; keys.len()];
+        self.with(|state| state.snapshot_calls.push("batch"));
+        let snapshot = if has_more { self.with(|state| state.snapshot.clone()) } else { Default::default() };
+        Ok(Response::new(v1::BatchGetResponse { items, moment: snapshot.clone(), snapshot, receipts: Vec::new() }))
     }
 
     async fn batch_write(&self, _: Request<v1::BatchWriteRequest>) -> Result<Response<v1::BatchWriteResponse>, Status> {
@@ -353,11 +373,14 @@ impl Kv for FakeServer {
 
     type ScanStream = BoxStream<'static, Result<v1::ScanPage, Status>>;
 
-    /// Returns one row per page. [`Reaction::Lose`] breaks the stream after the first page.
+    /// [`Reaction::Lose`] breaks the stream after the first page.
     async fn scan(&self, request: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
         let request = request.into_inner();
         let reaction = self.next_reaction();
         self.with(|state| state.unary_calls += 1);
+        if let Reaction::Refuse(error) = &reaction {
+            return Err(status::error_to_status(error));
+        }
         let mut pages = self.pages(&request);
         if let Reaction::Lose = reaction {
             pages.truncate(1);
@@ -398,6 +421,28 @@ impl Kv for FakeServer {
         });
         let messages = stream::iter(script.into_iter().map(Ok)).chain(stream::iter([Err(lost())]));
         conclude(reaction, Response::new(messages.boxed())).await
+    }
+
+    /// Follows the script. Without one, it proves after 500 ms that nothing has changed.
+    async fn mirror(&self, request: Request<v1::MirrorRequest>) -> Result<Response<v1::MirrorResponse>, Status> {
+        let level = Some(Level::Bounded(Duration::from_millis(request.get_ref().max_stale_ms)).into());
+        self.with(|state| state.mirror_calls.push(request.into_inner()));
+        let rows = self.with(|state| state.mirror_script.pop_front()).transpose()?;
+        if rows.is_none() {
+            tokio::time::sleep(Duration::from_millis(500)).await;
+        }
+
+        let basis = v1::StalenessBasis::Mirror.into();
+        let response = v1::MirrorResponse {
+            rows: rows.unwrap_or_default(),
+            token: "token".into(),
+            proven_us: Some(0),
+            receipt: Some(v1::Receipt { asked: level, achieved: level, basis, ..self.receipt(0) }),
+            fallback: Some(Default::default()),
+            silent_groups: Vec::new(),
+        };
+        let reaction = if self.with(|state| state.is_mirror_silent) { Reaction::Hang } else { Reaction::Answer };
+        conclude(reaction, Response::new(response)).await
     }
 
     type AwaitLockStream = BoxStream<'static, Result<v1::AwaitLockResponse, Status>>;
@@ -456,16 +501,16 @@ impl Kv for FakeServer {
 
     async fn keep_snapshot(
         &self,
-        _: Request<v1::KeepSnapshotRequest>,
+        request: Request<v1::KeepSnapshotRequest>,
     ) -> Result<Response<v1::KeepSnapshotResponse>, Status> {
-        Err(Status::unimplemented("not implemented by the fake server"))
+        self.record_snapshot_call("keep", &request.get_ref().snapshot)
     }
 
     async fn end_snapshot(
         &self,
-        _: Request<v1::EndSnapshotRequest>,
+        request: Request<v1::EndSnapshotRequest>,
     ) -> Result<Response<v1::EndSnapshotResponse>, Status> {
-        Err(Status::unimplemented("not implemented by the fake server"))
+        self.record_snapshot_call("end", &request.get_ref().snapshot)
     }
 
     async fn get_outcome(
@@ -488,6 +533,12 @@ impl Kv for FakeServer {
 }
 
 impl FakeServer {
+    fn record_snapshot_call<T: Default>(&self, name: &'static str, token: &[u8]) -> Result<Response<T>, Status> {
+        assert_eq!(self.with(|state| state.snapshot.clone()), token);
+        self.with(|state| state.snapshot_calls.push(name));
+        Ok(Response::new(T::default()))
+    }
+
     fn pipelined(&self, op: v1::PipelineOp) -> Result<Option<v1::PipelineAnswer>, Status> {
         use v1::pipeline_answer::Answer;
         use v1::pipeline_op::Op;

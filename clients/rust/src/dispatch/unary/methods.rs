@@ -5,10 +5,11 @@ use crate::connection::calls::unexpected_response;
 use crate::connection::link::Link;
 use crate::connection::rpc::{Telemetry, admin, backup, kv, transactions};
 use crate::connection::transport::Transport;
+use crate::dispatch::mirrors::Mirrors;
 use crate::dispatch::repeats::WriteKinds;
 use crate::dispatch::retry::{FinalError, Retries};
 use fulcrum_api::wire::{status, v1};
-use fulcrum_types::{AttemptError, RequestError};
+use fulcrum_types::{AttemptError, KeyRange, RequestError};
 use tokio::time::Instant;
 use tonic::Request;
 
@@ -70,6 +71,15 @@ macro_rules! with_item_errors {
     };
 }
 
+/// Defines [`Unary::note_writes`] for a request with the fields `keyspace` and `key`.
+macro_rules! writes_key {
+    () => {
+        fn note_writes(&self, mirrors: &Mirrors) {
+            mirrors.note_write(&self.keyspace, &self.key);
+        }
+    };
+}
+
 type AttemptResult<Q> = Result<<Q as Unary>::Answer, AttemptError>;
 
 unary!(kv.open_session(OpenSessionRequest) -> OpenSessionResponse, Read);
@@ -82,6 +92,7 @@ unary!(kv.get(GetRequest) -> GetResponse, Read, {
 unary!(kv.put(PutRequest) -> WriteResponse, Write, {
     const SPAN: Option<&'static str> = Some("fulcrum.v1.Kv/Put");
     on_key_stream!(Put -> Write);
+    writes_key!();
 
     fn writes(&self) -> Option<WriteKinds<'_>> {
         Some(WriteKinds::put(&self.keyspace, &self.context))
@@ -91,15 +102,26 @@ unary!(kv.put(PutRequest) -> WriteResponse, Write, {
 unary!(kv.delete(DeleteRequest) -> WriteResponse, Write, {
     const SPAN: Option<&'static str> = Some("fulcrum.v1.Kv/Delete");
     on_key_stream!(Delete -> Write);
+    writes_key!();
 
     fn writes(&self) -> Option<WriteKinds<'_>> {
         Some(WriteKinds::put(&self.keyspace, &self.context))
     }
 });
 
+unary!(kv.append(AppendRequest) -> WriteResponse, Write, {
+    const SPAN: Option<&'static str> = Some("fulcrum.v1.Kv/Append");
+    on_key_stream!(Append -> Write);
+
+    fn note_writes(&self, mirrors: &Mirrors) {
+        mirrors.note_range_write(Some(&self.keyspace), &KeyRange::prefix(&self.prefix));
+    }
+});
+
 unary!(kv.increment(IncrementRequest) -> WriteResponse, Write, {
     const SPAN: Option<&'static str> = Some("fulcrum.v1.Kv/Increment");
     on_key_stream!(Increment -> Write);
+    writes_key!();
 
     fn writes(&self) -> Option<WriteKinds<'_>> {
         Some(WriteKinds::increment(&self.keyspace))
@@ -135,11 +157,17 @@ unary!(kv.batch_write(BatchWriteRequest) -> BatchWriteResponse, Write, {
     fn writes(&self) -> Option<WriteKinds<'_>> {
         Some(WriteKinds::of_batch(self))
     }
+
+    fn note_writes(&self, mirrors: &Mirrors) {
+        self.writes.iter().for_each(|write| mirrors.note_listed_write(&self.keyspace, write));
+    }
 });
 
 unary!(kv.get_outcome(GetOutcomeRequest) -> GetOutcomeResponse, Read, {
     const SPAN: Option<&'static str> = Some("fulcrum.v1.Kv/GetOutcome");
 });
+
+unary!(kv.mirror(MirrorRequest) -> MirrorResponse, Read);
 
 // If the response is lost, the unused snapshot expires.
 unary!(kv.begin_snapshot(BeginSnapshotRequest) -> BeginSnapshotResponse, Read);
@@ -166,7 +194,11 @@ unary!(admin.advise(AdviseRequest) -> AdviseResponse, Read);
 unary!(admin.get_keyspace(GetKeyspaceRequest) -> Keyspace, Read);
 unary!(admin.alter_keyspace(AlterKeyspaceRequest) -> Keyspace, Write);
 unary!(admin.scale_keyspace(ScaleKeyspaceRequest) -> Keyspace, Write);
-unary!(admin.drop_keyspace(DropKeyspaceRequest) -> DropKeyspaceResponse, Write);
+unary!(admin.drop_keyspace(DropKeyspaceRequest) -> DropKeyspaceResponse, Write, {
+    fn note_writes(&self, mirrors: &Mirrors) {
+        mirrors.note_range_write(Some(&self.name), &KeyRange::default());
+    }
+});
 unary!(admin.status(StatusRequest) -> StatusResponse, Read);
 unary!(admin.failover_report(FailoverReportRequest) -> FailoverReportResponse, Read);
 unary!(admin.promote(PromoteRequest) -> PromoteResponse, Write);

@@ -12,10 +12,12 @@ pub struct TransactionResult<T> {
     /// The return value of the closure if the transaction committed, otherwise the condition that did not hold. After a
     /// failed condition, nothing was written, and a retry fails too unless the key changes.
     pub outcome: Result<T, ConditionFailed>,
-    /// The version of each write, in the order in which the keys were first written. Empty if nothing was written, or
-    /// if the client learned of a commit on several groups only from an outcome lookup. Also empty if the client had
-    /// to repeat the commit and a group has split meanwhile.
+    /// The version of each append, and then of each other write, in the order in which the keys were first written.
+    /// Empty if nothing was written, or if the client learned of a commit on several groups only from an outcome lookup.
+    /// Also empty if the client had to repeat the commit and a group has split meanwhile.
     pub versions: Vec<Version>,
+    /// The key of each append, in the order of the calls.
+    pub appended_keys: Vec<Bytes>,
     /// Number of replication rounds that the commit took: 0 without writes, 1 in one group, 1 or 2 in several groups.
     /// Also 0 after an outcome lookup.
     pub rounds: u32,

@@ -148,7 +148,7 @@ impl FinishedAttempt {
             return Err(CommitError::Final(error.clone()));
         }
         Ok(Committed {
-            outcome: CommitOutcome::Committed { versions: Vec::new(), rounds: 0 },
+            outcome: CommitOutcome::Committed { versions: Vec::new(), rounds: 0, appended_keys: Vec::new() },
             receipts: self.contents.receipts().to_vec(),
         })
     }

@@ -6,6 +6,7 @@
 
 use crate::dispatch::client_inner::ClientInner;
 use crate::dispatch::history::CallHistory;
+use crate::dispatch::mirrors::WriteNotice;
 use crate::dispatch::retry::{FinalError, Retries};
 use crate::timers::{LONGEST_PAUSE, SETTLE_RESERVE};
 use crate::values::answer::check_count;
@@ -36,6 +37,10 @@ pub(super) enum CommitError {
 impl CommitError {
     fn unknown(transaction: UnfinishedTransaction, reason: String) -> Self {
         CommitError::Final(Error::UnknownTransaction { reason, transaction })
+    }
+
+    fn may_be_applied(&self) -> bool {
+        matches!(self, CommitError::Final(error) if !error.nothing_applied())
     }
 }
 
@@ -72,8 +77,26 @@ impl ClientInner {
 
         let unfinished = UnfinishedTransaction::of(&request);
         let request = v1::CommitRequest::from(request);
+        let notice = WriteNotice::new(|| {
+            for v1::commit_request::KeyWrite { keyspace, write } in &request.writes {
+                write.iter().for_each(|write| self.mirrors.note_listed_write(keyspace, write));
+            }
+        });
+        let result = self.send_and_settle(&request, unfinished, until, history, session).await;
+        notice.end(result.as_ref().err().is_none_or(CommitError::may_be_applied));
+        result
+    }
+
+    async fn send_and_settle(
+        &self,
+        request: &v1::CommitRequest,
+        unfinished: UnfinishedTransaction,
+        until: Instant,
+        history: &CallHistory,
+        session: Option<&Session>,
+    ) -> Result<Committed, CommitError> {
         let send_until = if request.writes.is_empty() { until } else { before_settle_reserve(until) };
-        let reason = match self.send_commit(&request, send_until, history).await {
+        let reason = match self.send_commit(request, send_until, history).await {
             Ok(committed) => return Ok(committed),
             Err(CommitSendError::Rejected(error)) => return Err(error.into()),
             Err(CommitSendError::Unknown(reason)) => reason,
@@ -91,7 +114,7 @@ impl ClientInner {
             outcome,
             TransactionOutcome::Committed(_) | TransactionOutcome::Aborted(AbortCause::ConditionFailed { .. })
         );
-        if lacks_details && let Ok(committed) = self.send_commit(&request, until, history).await {
+        if lacks_details && let Ok(committed) = self.send_commit(request, until, history).await {
             return Ok(committed);
         }
 
@@ -100,9 +123,7 @@ impl ClientInner {
             TransactionOutcome::Committed(parts) if session.is_some() && parts.len() > 1 => {
                 Err(CommitError::unknown(unfinished, RECEIPTS_MISSING.into()))
             }
-            TransactionOutcome::Committed(parts) => {
-                Ok(committed_without_details(&parts, request.writes.len(), receipt))
-            }
+            TransactionOutcome::Committed(parts) => Ok(committed_without_details(&parts, request, receipt)),
             TransactionOutcome::Aborted(cause) => {
                 Err(settled_abort(RequestError::aborted(unfinished.id(), cause), send_until))
             }
@@ -184,9 +205,11 @@ fn committed_from_wire(answer: v1::CommitResponse, writes: usize) -> Result<Comm
 
 /// The result of a commit that only a lookup has confirmed. It has only the home group's receipt, and versions only if
 /// no other group took part.
-fn committed_without_details(parts: &[CommittedPart], writes: usize, receipt: Receipt) -> Committed {
-    let versions = if let [only] = parts { vec![only.version; writes] } else { Vec::new() };
-    let outcome = CommitOutcome::Committed { versions, rounds: 0 };
+fn committed_without_details(parts: &[CommittedPart], request: &v1::CommitRequest, receipt: Receipt) -> Committed {
+    let versions = if let [only] = parts { vec![only.version; request.writes.len()] } else { Vec::new() };
+    let appended_keys = CommitRequest::try_from(request.clone()).map(|request| request.appended_keys(parts));
+    let appended_keys = appended_keys.expect("the groups have accepted the request");
+    let outcome = CommitOutcome::Committed { versions, rounds: 0, appended_keys };
     let receipts = vec![receipt];
     Committed { outcome, receipts }
 }

@@ -41,6 +41,8 @@ pub(super) struct AttemptContents {
     conditions: Vec<InKeyspace<KeyCondition>>,
     fences: Vec<InKeyspace<Fence>>,
     writes: WriteBuffer,
+    /// They have no keys yet, so the closure never sees them.
+    appends: Vec<InKeyspace<KeyWrite>>,
     /// The error of the first read or increment that failed. The closure may have made decisions without that result,
     /// so the attempt must not commit.
     failure: Option<Error>,
@@ -62,7 +64,7 @@ impl AttemptContents {
     pub(super) fn unknown_keys(&self, keys: &[NamedKey]) -> Vec<NamedKey> {
         let mut unknown = BTreeSet::new();
         for key in keys {
-            let needs_stored_value = matches!(self.writes.get(key), None | Some(Mutation::Increment { .. }));
+            let needs_stored_value = self.writes.get(key).is_none_or(Mutation::is_increment);
             if needs_stored_value && !self.reads.contains_key(key) {
                 unknown.insert(key);
             }
@@ -123,13 +125,15 @@ impl AttemptContents {
     ) -> Result<Option<VersionedValue>, Error> {
         let value = match self.writes.get(key) {
             None => return Ok(stored),
-            Some(&Mutation::Increment { by, .. }) => match increment::add(stored.as_ref().map(|old| &old.value), by) {
-                Ok(counter) => Some(counter.to_string().into()),
-                Err(error) => {
-                    self.fail(&error);
-                    return Err(error);
+            Some(&(Mutation::Increment { by, .. } | Mutation::IncrementUpTo { by, .. })) => {
+                match increment::add(stored.as_ref().map(|old| &old.value), by) {
+                    Ok(counter) => Some(counter.to_string().into()),
+                    Err(error) => {
+                        self.fail(&error);
+                        return Err(error);
+                    }
                 }
-            },
+            }
             Some(mutation) => mutation.value().cloned(),
         };
         Ok(value.map(|value| VersionedValue { value, version: Version(0), expires_at_ms: 0 }))
@@ -153,6 +157,9 @@ impl AttemptContents {
         if let Err(error) = check_ttl_of(&mutation) {
             return self.fail(&error);
         }
+        if mutation.is_append() {
+            return self.appends.push(InKeyspace { keyspace: key.keyspace, what: KeyWrite::new(key.what, mutation) });
+        }
         let Some(buffered) = self.writes.get_mut(&key) else {
             return self.writes.push(key, mutation);
         };
@@ -167,7 +174,7 @@ impl AttemptContents {
         }
     }
 
-    /// Makes the commit report a failed condition on `key`, for an increment that violates its `at_least`.
+    /// Makes the commit report a failed condition on `key`, for an increment that violates a bound.
     ///
     /// The client cannot report that itself, because the violation may follow from an outdated read. The servers report
     /// a failed condition only after they have validated the reads.
@@ -214,7 +221,7 @@ impl AttemptContents {
     }
 
     pub(super) fn written_keys(&self) -> usize {
-        self.writes.in_order.len()
+        self.writes.in_order.len() + self.appends.len()
     }
 
     /// Whether a range has a buffered write other than a delete.
@@ -287,14 +294,14 @@ impl AttemptContents {
             || self.conditions.iter().any(|InKeyspace { keyspace, what }| {
                 *keyspace == key.keyspace && what.key == key.what && what.condition != Condition::None
             })
-            || self.writes.get(key).is_some_and(|mutation| mutation.at_least().is_some())
+            || self.writes.get(key).is_some_and(Mutation::is_bounded)
     }
 }
 
 /// The end of the attempt.
 impl AttemptContents {
     pub(super) fn is_read_only(&self) -> bool {
-        self.writes.in_order.is_empty() && self.conditions.is_empty() && self.fences.is_empty()
+        self.written_keys() == 0 && self.conditions.is_empty() && self.fences.is_empty()
     }
 
     /// Whether a single read makes up the attempt. Such a read is consistent by itself.
@@ -319,7 +326,8 @@ impl AttemptContents {
             ranges: self.range_checks.clone(),
             conditions: self.conditions.clone(),
             fences: self.fences.clone(),
-            writes: self.writes.in_order.clone(),
+            // The first write selects the home group, which must have the appends.
+            writes: [&self.appends[..], &self.writes.in_order].concat(),
             session,
         }
     }

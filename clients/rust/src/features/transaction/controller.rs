@@ -173,6 +173,7 @@ impl AttemptController {
         let result = TransactionResult {
             outcome: Ok(value),
             versions: Vec::new(),
+            appended_keys: Vec::new(),
             rounds: 0,
             id: self.last_id,
             receipts: committed.receipts,
@@ -182,7 +183,9 @@ impl AttemptController {
         };
 
         match committed.outcome {
-            CommitOutcome::Committed { versions, rounds } => TransactionResult { versions, rounds, ..result },
+            CommitOutcome::Committed { versions, rounds, appended_keys } => {
+                TransactionResult { versions, appended_keys, rounds, ..result }
+            }
             CommitOutcome::ConditionFailed { key, current, is_fence } => {
                 let failed = ConditionFailed { keyspace: key.keyspace, key: key.what, current, is_fence };
                 TransactionResult { outcome: Err(failed), ..result }

@@ -98,7 +98,19 @@ impl Transaction {
     ///
     /// [`RequestError::NotIncremented`]: crate::RequestError::NotIncremented
     pub fn increment<'a>(&'a self, keyspace: &'a str, key: impl IntoBytes, by: i64) -> Increment<'a> {
-        Increment { transaction: self, keyspace, key: key.into_bytes(), by, ttl: None, at_least: None }
+        let options = fulcrum_types::Increment { by, ..Default::default() };
+        Increment { transaction: self, keyspace, key: key.into_bytes(), options }
+    }
+
+    /// Appends a value to a feed when the transaction commits. Its reads do not see that row, and its result has the
+    /// [key](super::TransactionResult::appended_keys). All its appends must have one keyspace and partition key.
+    pub fn append(&self, keyspace: &str, prefix: impl IntoBytes, value: impl IntoBytes) {
+        self.write(keyspace, prefix, Mutation::Append { value: value.into_bytes(), ttl: None });
+    }
+
+    /// Like [`Self::append`], and lets the value expire after this time.
+    pub fn append_for(&self, keyspace: &str, prefix: impl IntoBytes, value: impl IntoBytes, after: Duration) {
+        self.write(keyspace, prefix, Mutation::Append { value: value.into_bytes(), ttl: Some(after) });
     }
 
     pub(super) fn write(&self, keyspace: &str, key: impl IntoBytes, mutation: Mutation) {
@@ -166,30 +178,33 @@ pub struct Increment<'a> {
     transaction: &'a Transaction,
     keyspace: &'a str,
     key: Bytes,
-    by: i64,
-    ttl: Option<Duration>,
-    at_least: Option<i64>,
+    options: fulcrum_types::Increment,
 }
 
 impl Increment<'_> {
     /// Commits only if the counter has at least this value after the increment. The bound is a condition, so a failure
     /// is reported in [`TransactionResult::outcome`](super::TransactionResult::outcome).
     pub fn at_least(&mut self, bound: i64) -> &mut Self {
-        self.at_least = Some(bound);
+        self.options.at_least = Some(bound);
+        self
+    }
+
+    /// Like [`Self::at_least`], but the upper bound.
+    pub fn at_most(&mut self, bound: i64) -> &mut Self {
+        self.options.at_most = Some(bound);
         self
     }
 
     /// Lets the counter expire after this time, if the increment creates it. An existing counter keeps its expiry.
     pub fn expires_in(&mut self, after: Duration) -> &mut Self {
-        self.ttl = Some(after);
+        self.options.ttl = Some(after);
         self
     }
 }
 
 impl Drop for Increment<'_> {
     fn drop(&mut self) {
-        let increment = Mutation::Increment { by: self.by, ttl: self.ttl, at_least: self.at_least };
-        self.transaction.write(self.keyspace, &self.key, increment);
+        self.transaction.write(self.keyspace, &self.key, self.options.into());
     }
 }
 

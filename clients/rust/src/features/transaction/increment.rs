@@ -10,7 +10,7 @@
 
 use crate::values::error::Error;
 use bytes::Bytes;
-use fulcrum_types::{Mutation, Observed, RequestError, WriteOutcome};
+use fulcrum_types::{Increment, Mutation, Observed, RequestError, WriteOutcome};
 
 /// Adds to the counter in `value`.
 pub(super) fn add(value: Option<&Bytes>, by: i64) -> Result<i64, Error> {
@@ -30,38 +30,39 @@ pub(super) struct CombinedWrite {
 
 /// Combines two writes of a key. `read` is the key's state before the transaction, if the transaction has read it.
 pub(super) fn combine(earlier: &Mutation, later: Mutation, read: Option<&Observed>) -> Result<CombinedWrite, Error> {
-    match (earlier, later) {
-        // Two increments add up. The first bound then applies to the final value, so it shifts by the second amount.
-        (&Mutation::Increment { by: first, ttl, at_least: first_bound }, Mutation::Increment { by, at_least, .. }) => {
-            let Some(sum) = first.checked_add(by) else {
+    match (earlier.as_increment(), later.as_increment()) {
+        // Two increments add up. The first bounds then apply to the final value, so they shift by the second amount.
+        (Some(first), Some(second)) => {
+            let Some(by) = first.by.checked_add(second.by) else {
                 return Err(Error::Request(RequestError::NotIncremented { overflow: true }));
             };
-            let shifted_bound = first_bound.map(|bound| bound.saturating_add(by));
-            let mutation = Mutation::Increment { by: sum, ttl, at_least: shifted_bound.max(at_least) };
-            Ok(CombinedWrite { mutation, bounds_hold: true })
+            let shifted = |bound: Option<i64>| bound.map(|bound| bound.saturating_add(second.by));
+            let at_least = shifted(first.at_least).max(second.at_least);
+            let at_most = shifted(first.at_most).into_iter().chain(second.at_most).min();
+            Ok(CombinedWrite { mutation: Increment { by, at_least, at_most, ..first }.into(), bounds_hold: true })
         }
 
         // After a put or delete, the client knows the counter and can compute the result itself.
-        (_, Mutation::Increment { by, ttl, at_least }) => {
-            let counter = add(earlier.value(), by)?;
+        (None, Some(increment)) => {
+            let counter = add(earlier.value(), increment.by)?;
             let value = counter.to_string().into();
             let mutation = match earlier {
-                Mutation::Delete => Mutation::Put { value, ttl },
+                Mutation::Delete => Mutation::Put { value, ttl: increment.ttl },
                 _ => put_keeping_expiry(Some(earlier), value, read)?,
             };
-            Ok(CombinedWrite { mutation, bounds_hold: at_least.is_none_or(|bound| counter >= bound) })
+            Ok(CombinedWrite { mutation, bounds_hold: increment.allows(counter) })
         }
 
-        // The servers never see an overwritten increment, so the client must check its bound.
-        (&Mutation::Increment { by, at_least: Some(bound), .. }, mutation) => {
-            let reason = "the transaction overwrites an increment with `at_least`, so that bound cannot be checked; \
-                          nothing was applied; get the key before you overwrite it";
+        // The servers never see an overwritten increment, so the client must check its bounds.
+        (Some(increment), None) if increment.is_bounded() => {
+            let reason = "the transaction overwrites an increment with `at_least` or `at_most`, so that bound cannot \
+                          be checked; nothing was applied; get the key before you overwrite it";
             let read = read.ok_or_else(|| Error::Config { reason: reason.into() })?;
-            let counter = add(read.value.as_ref().map(|stored| &stored.value), by)?;
-            Ok(CombinedWrite { mutation, bounds_hold: counter >= bound })
+            let counter = add(read.value.as_ref().map(|stored| &stored.value), increment.by)?;
+            Ok(CombinedWrite { mutation: later, bounds_hold: increment.allows(counter) })
         }
 
-        (_, mutation) => Ok(CombinedWrite { mutation, bounds_hold: true }),
+        (_, None) => Ok(CombinedWrite { mutation: later, bounds_hold: true }),
     }
 }
 
@@ -76,7 +77,9 @@ pub(super) fn put_keeping_expiry(
         Some(&Mutation::Put { ttl, .. }) => Ok(Mutation::Put { value, ttl }),
 
         // The time to live of an increment applies only if the increment creates the key.
-        Some(&Mutation::Increment { ttl: ttl @ Some(_), .. }) => {
+        Some(
+            &(Mutation::Increment { ttl: ttl @ Some(_), .. } | Mutation::IncrementUpTo { ttl: ttl @ Some(_), .. }),
+        ) => {
             let reason = "a put keeps the expiry of an increment with a time to live, which depends on whether the key \
                           exists; nothing was applied; get the key before the put";
             let read = read.ok_or_else(|| Error::Config { reason: reason.into() })?;

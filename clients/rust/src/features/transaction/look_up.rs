@@ -5,7 +5,7 @@ use crate::handles::client::Client;
 use crate::values::error::Error;
 use crate::values::unfinished::UnfinishedTransaction;
 use fulcrum_keys::IntoBytes;
-use fulcrum_types::TransactionOutcome;
+use fulcrum_types::{KeyRange, TransactionOutcome};
 use futures::future::BoxFuture;
 use std::time::Duration;
 
@@ -66,6 +66,10 @@ impl TransactionLookUp {
         let inner = &self.client.inner;
         let until = inner.until(self.deadline);
         let response = inner.outcome_of(self.transaction.request(self.settle), until).await?;
+        // The transaction may have committed after its call had ended. The lookup does not know its keys.
+        if matches!(response.outcome, TransactionOutcome::Committed(_)) {
+            inner.mirrors.note_range_write(None, &KeyRange::default());
+        }
         Ok(response.outcome)
     }
 }

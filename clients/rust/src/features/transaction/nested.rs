@@ -68,6 +68,7 @@ impl Scope {
         Ok(TransactionResult {
             outcome: Ok(result?),
             versions: Vec::new(),
+            appended_keys: Vec::new(),
             rounds: 0,
             id,
             receipts: Vec::new(),

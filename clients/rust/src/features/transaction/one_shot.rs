@@ -91,6 +91,17 @@ impl Commit {
         self.step(keyspace, key, StepAction::Write(Mutation::Increment { by, ttl: None, at_least: Some(bound) }))
     }
 
+    /// Adds to a counter, and commits only if the counter then has at most the value `bound`.
+    pub fn increment_at_most(self, keyspace: &str, key: impl IntoBytes, by: i64, bound: i64) -> Self {
+        let increment = Mutation::IncrementUpTo { by, ttl: None, at_least: None, at_most: bound };
+        self.step(keyspace, key, StepAction::Write(increment))
+    }
+
+    /// Appends a value to a feed. See [`Transaction::append`].
+    pub fn append(self, keyspace: &str, prefix: impl IntoBytes, value: impl IntoBytes) -> Self {
+        self.step(keyspace, prefix, StepAction::Write(Mutation::Append { value: value.into_bytes(), ttl: None }))
+    }
+
     /// Commits only if the key has a value. All conditions are checked against the values before the writes.
     pub fn if_exists(self, keyspace: &str, key: impl IntoBytes) -> Self {
         self.only_if(keyspace, key, Condition::Exists)

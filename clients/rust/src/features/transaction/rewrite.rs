@@ -88,7 +88,7 @@ fn write_result(mut committed: Committed, existed: bool) -> Result<WriteResult, 
         && let Some(receipt) = committed.receipts.pop()
     {
         let outcome = WriteOutcome::Applied { version, existed };
-        return Ok(WriteResult { outcome, receipt, idempotency: IdempotencyKey::default() });
+        return Ok(WriteResult { outcome, expires_at_ms: 0, receipt, idempotency: IdempotencyKey::default() });
     }
     Err(Malformed::missing("version or receipt").into())
 }

@@ -75,11 +75,20 @@ impl<'a, C: Codec> TypedTransaction<'a, C> {
     /// See [`Transaction::put`]. If the value cannot be encoded, the transaction fails with [`Error::Codec`].
     pub fn put(&self, key: impl IntoBytes, value: &C::Input) -> Put<'a> {
         let key = key.into_bytes();
-        let value = encode(self.codec, &key, value).unwrap_or_else(|error| {
+        self.transaction.put(self.name, &key, self.encode_or_fail(&key, value))
+    }
+
+    /// See [`Transaction::append`], and [`Self::put`] for a value that cannot be encoded.
+    pub fn append(&self, prefix: impl IntoBytes, value: &C::Input) {
+        let prefix = prefix.into_bytes();
+        self.transaction.append(self.name, &prefix, self.encode_or_fail(&prefix, value));
+    }
+
+    fn encode_or_fail(&self, key: &Bytes, value: &C::Input) -> Bytes {
+        encode(self.codec, key, value).unwrap_or_else(|error| {
             self.transaction.attempt.contents().fail(&error);
             Bytes::new()
-        });
-        self.transaction.put(self.name, key, value)
+        })
     }
 
     /// See [`Transaction::delete`].

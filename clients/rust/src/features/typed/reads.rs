@@ -4,7 +4,7 @@ use super::{Entry, decode_all, forward};
 use crate::features::snapshot::Snapshot;
 use crate::features::watch::{Watch, WatchEvent, WatchEvents, WatchProgress};
 use crate::requests::get::{BatchGet, Get};
-use crate::requests::scan::{Row, Scan};
+use crate::requests::scan::{Page, Row, Scan};
 use crate::values::codec::Codec;
 use crate::values::error::Error;
 use crate::values::siblings::SiblingsResult;
@@ -48,9 +48,7 @@ impl<C: Codec> Typed<Get<'_>, C> {
     /// # Errors
     /// [`Error::Codec`], or as for [`Get::send`].
     pub async fn with_receipt(self) -> Result<(Option<Entry<C::Value>>, Receipt), Error> {
-        let found = self.request.send().await?;
-        let entry = found.value.map(|stored| Entry::decode(&self.codec, found.key, &stored));
-        Ok((entry.transpose()?, found.receipt))
+        Entry::decode_result(&self.codec, self.request.send().await?)
     }
 
     /// Returns all values of the key, and the read for [`Write::replacing`](crate::Write::replacing).
@@ -84,14 +82,7 @@ impl<'a, C: Codec> IntoFuture for Typed<BatchGet<'a>, C> {
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
             let keys = self.request.keys().to_vec();
-            let items = self.request.await?.items;
-
-            let mut entries = Vec::with_capacity(keys.len());
-            for (key, item) in keys.into_iter().zip(items) {
-                let stored = item.map_err(Error::Request)?;
-                entries.push(stored.map(|stored| Entry::decode(&self.codec, key, &stored)).transpose()?);
-            }
-            Ok(entries)
+            Entry::decode_batch(&self.codec, keys, self.request.await?)
         })
     }
 }
@@ -124,15 +115,11 @@ impl<C: Codec> Typed<Scan, C> {
     /// [`Error::Codec`] in place of a page. Otherwise as for [`Scan::pages`].
     pub fn pages(self) -> impl Stream<Item = Result<TypedPage<C::Value>, Error>> + Send + 'static {
         let Self { request, codec } = self;
-        request.pages().map(move |page| {
-            let page = page?;
-            let entries = page.rows.iter().map(|row| decode_row(&codec, row)).collect::<Result<_, _>>()?;
-            Ok(TypedPage { entries, resume: page.resume, receipts: page.receipts })
-        })
+        request.pages().map(move |page| TypedPage::decode(&codec, page?))
     }
 }
 
-/// A page of a typed scan. See [`Page`](crate::Page).
+/// A page of a typed scan. See [`Page`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TypedPage<T> {
     /// The entries, in the order of the scan.
@@ -141,6 +128,13 @@ pub struct TypedPage<T> {
     pub resume: Option<Bytes>,
     /// One receipt per group.
     pub receipts: Vec<Receipt>,
+}
+
+impl<T> TypedPage<T> {
+    pub(super) fn decode(codec: &impl Codec<Value = T>, page: Page) -> Result<Self, Error> {
+        let entries = page.rows.iter().map(|row| decode_row(codec, row)).collect::<Result<_, _>>()?;
+        Ok(Self { entries, resume: page.resume, receipts: page.receipts })
+    }
 }
 
 fn decode_row<C: Codec>(codec: &C, row: &Row) -> Result<Entry<C::Value>, Error> {

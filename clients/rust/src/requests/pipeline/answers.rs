@@ -8,7 +8,7 @@ use crate::dispatch::retry::Retries;
 use crate::handles::options::Observers;
 use crate::requests::causal::ContextPlan;
 use crate::requests::sent_write::SentWrite;
-use crate::values::answer::{GetResult, WriteResult, receipt};
+use crate::values::answer::{GetResult, WriteResult, expiry_of, receipt};
 use crate::values::client_id::IdempotencyKeyGuard;
 use crate::values::error::Error;
 use bytes::Bytes;
@@ -53,9 +53,10 @@ impl SentRequest {
                 return Ok(KeyResult::Get(found, receipt));
             }
             (Self::Write(write, key_guard), Ok(KeyAnswer::Write(outcome, receipt))) => {
+                let expires_at_ms = expiry_of(&outcome);
                 let outcome = WriteOutcome::try_from(outcome).map_err(Error::from)?;
                 write.record(key, &outcome, &receipt)?;
-                return Ok(KeyResult::Write(outcome, receipt, key_guard.key));
+                return Ok(KeyResult::Write(outcome, expires_at_ms, receipt, key_guard.key));
             }
 
             (Self::Get(_), Ok(_)) => Malformed("unexpected response type for a get".into()).into(),
@@ -93,7 +94,7 @@ fn keyspace_of(write: &[u8]) -> String {
 /// A recorded answer. It has the type of its request.
 pub(crate) enum KeyResult {
     Get(KeyValues, Box<Receipt>),
-    Write(WriteOutcome, Box<Receipt>, IdempotencyKey),
+    Write(WriteOutcome, u64, Box<Receipt>, IdempotencyKey),
 }
 
 impl KeyResult {
@@ -103,8 +104,10 @@ impl KeyResult {
     }
 
     pub(crate) fn into_written(self) -> WriteResult {
-        let Self::Write(outcome, receipt, idempotency) = self else { unreachable!("the request was a write") };
-        WriteResult { outcome, receipt: *receipt, idempotency }
+        let Self::Write(outcome, expires_at_ms, receipt, idempotency) = self else {
+            unreachable!("the request was a write")
+        };
+        WriteResult { outcome, expires_at_ms, receipt: *receipt, idempotency }
     }
 }
 

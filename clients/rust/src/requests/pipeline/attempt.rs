@@ -9,6 +9,7 @@ use crate::dispatch::client_inner::ActiveCall;
 use crate::dispatch::history::CallHistory;
 use crate::dispatch::repeats::WriteKinds;
 use crate::dispatch::retry::FinalError;
+use crate::dispatch::unary::Unary;
 use crate::values::error::Error;
 use fulcrum_api::task;
 use fulcrum_api::wire::batch::BatchBuilder;
@@ -103,13 +104,32 @@ impl Attempt {
     }
 
     fn answer(self, answer: Result<KeyAnswer, Error>) {
+        self.note_write();
         if let Some(mut call) = self.call {
             call.end_span(&Ok(()));
         }
         self.slot.answer(answer);
     }
 
+    /// Tells the client's mirrors if the request is a write.
+    fn note_write(&self) {
+        let mirrors = &self.pipeline.client.mirrors;
+        if mirrors.is_empty() {
+            return;
+        }
+        match self.slot.with(|_, op| decode_op(op)) {
+            Op::Put(put) => put.note_writes(mirrors),
+            Op::Delete(delete) => delete.note_writes(mirrors),
+            Op::Increment(increment) => increment.note_writes(mirrors),
+            Op::Append(append) => append.note_writes(mirrors),
+            _ => {}
+        }
+    }
+
     fn fail(mut self, error: FinalError) {
+        if matches!(error, FinalError::Unknown(_)) {
+            self.note_write();
+        }
         let result = Err(error);
         self.call().end_span(&result);
         self.slot.answer(result.map_err(Error::from));
@@ -122,6 +142,7 @@ fn client_of(op: &Op) -> ClientId {
         Op::Put(put) => put.idempotency,
         Op::Delete(delete) => delete.idempotency,
         Op::Increment(increment) => increment.idempotency,
+        Op::Append(append) => append.idempotency,
         _ => None,
     };
     ClientId(key.unwrap_or_default().client)

@@ -32,9 +32,21 @@ macro_rules! forward {
     };
 }
 
+pub(super) use forward;
+
 impl ConditionalWrite<'_> {
     forward!(within(deadline: Duration), quorum(replicas: u32));
     forward!(expires_in(after: Duration), expires_at_ms(expires_at_ms: u64), keep_expiry());
+
+    /// See [`Write::at_least`].
+    pub fn at_least(self, bound: i64) -> Self {
+        self.0.at_least(bound)
+    }
+
+    /// See [`Write::at_most`].
+    pub fn at_most(self, bound: i64) -> Self {
+        self.0.at_most(bound)
+    }
 
     /// Sends the request. Same as awaiting it, but without boxing the future.
     ///

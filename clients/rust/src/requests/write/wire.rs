@@ -29,16 +29,28 @@ impl Write<'_> {
                 write_quorum: self.options.write_quorum,
             }),
 
-            Mutation::Increment { by, ttl, at_least } => Op::Increment(v1::IncrementRequest {
+            Mutation::Append { ref value, ttl } => Op::Append(v1::AppendRequest {
                 keyspace: self.keyspace.name.clone(),
-                key: self.op.key.clone(),
-                by,
+                prefix: self.op.key.clone(),
+                value: value.clone(),
+                ttl_ms: ttl_to_wire(ttl),
                 idempotency: Some(idempotency),
                 session: self.options.session_token(),
-                write_quorum: self.options.write_quorum,
-                ttl_ms: ttl_to_wire(ttl),
-                at_least,
             }),
+
+            Mutation::Increment { by, ttl, at_least } | Mutation::IncrementUpTo { by, ttl, at_least, .. } => {
+                Op::Increment(v1::IncrementRequest {
+                    keyspace: self.keyspace.name.clone(),
+                    key: self.op.key.clone(),
+                    by,
+                    idempotency: Some(idempotency),
+                    session: self.options.session_token(),
+                    write_quorum: self.options.write_quorum,
+                    ttl_ms: ttl_to_wire(ttl),
+                    at_least,
+                    at_most: self.op.mutation.as_increment().and_then(|increment| increment.at_most),
+                })
+            }
 
             Mutation::Renew { .. } => unreachable!("only a batch can contain a renewal"),
         }

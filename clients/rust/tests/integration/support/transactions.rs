@@ -95,6 +95,7 @@ impl FakeTransactions {
             self.store(key, what.mutation.value().cloned());
         }
         Ok(CommitOutcome::Committed {
+            appended_keys: Vec::new(),
             versions: request.writes.iter().map(|_| Version(self.version)).collect(),
             rounds: u32::from(!request.writes.is_empty()),
         })
