@@ -288,9 +288,15 @@ pub enum Command {
     /// created with `--conflicts counter`. There, the printed value can lack concurrent increments, and a repeated
     /// increment is applied again.
     #[command(
-        after_help = "Examples:\n  fulcrum increment stock apples\n  fulcrum increment stock apples -5 --at-least 0\n  fulcrum increment limits alice --ttl 1m"
+        after_help = "Examples:\n  fulcrum increment stock apples\n  fulcrum increment stock apples -5 --at-least 0\n  fulcrum increment limits alice --ttl 1m --at-most 100"
     )]
     Increment(IncrementArgs),
+    /// Add a value to the end of a feed, and print its key
+    ///
+    /// The key is the prefix with one more integer part. A reader that has seen an appended key never finds a new one
+    /// before it. Not in leaderless keyspaces.
+    #[command(after_help = "Example:\n  fulcrum append chat '(\"posts\", {\"lobby\"})' hello")]
+    Append(AppendArgs),
     /// Extend the expiry of a key
     ///
     /// The command never shortens an expiry, and leaves a value without one alone. An extension gives the key a new

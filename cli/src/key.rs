@@ -3,7 +3,7 @@
 #[cfg(test)]
 pub(crate) mod tests;
 
-use crate::render::bytes_field;
+use crate::render::{bytes_field, shell_quote};
 use crate::value::Encoding;
 use bytes::Bytes;
 use fulcrum_client::TupleKey;
@@ -22,9 +22,7 @@ pub fn parse_key(text: &str, encoding: Encoding) -> anyhow::Result<Bytes> {
 
 /// Formats a key as one word of a shell command.
 pub(crate) fn shell_word(key: &[u8]) -> String {
-    let text = show_key(key);
-    let is_bare = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._:+-@".contains(&byte));
-    if is_bare { text } else { format!("'{text}'") }
+    shell_quote(show_key(key))
 }
 
 /// Adds the exact bytes of a key to a JSON object. A tuple key also gets its readable form, as `key_tuple`.

@@ -77,7 +77,7 @@ fn report(global: &Global, failure: &CliError) {
 fn run(cli: Cli) -> CommandResult {
     let mut builder = match &cli.command {
         // A second thread renews the snapshot while a slow pipe blocks the first.
-        Command::Export(args) if args.snapshot => tokio::runtime::Builder::new_multi_thread(),
+        Command::Export(_) => tokio::runtime::Builder::new_multi_thread(),
         // It also answers the router's pings. A blocked watch thus stays connected, and the router reports its lag.
         Command::Watch(_) => tokio::runtime::Builder::new_multi_thread(),
         _ => tokio::runtime::Builder::new_current_thread(),
@@ -121,6 +121,7 @@ async fn dispatch(cli: Cli) -> CommandResult {
         Command::Delete(args) => commands::write::delete(&context, &args).await,
         Command::Cas(args) => commands::write::cas(&context, &args).await,
         Command::Increment(args) => commands::write::increment(&context, &args).await,
+        Command::Append(args) => commands::write::append(&context, &args).await,
         Command::Touch(args) => commands::write::touch(&context, &args).await,
         Command::Scan(args) => commands::scan::run(&context, &args).await,
         Command::DeleteRange(args) => commands::delete_range::run(&context, &args).await,

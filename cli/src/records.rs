@@ -167,7 +167,7 @@ pub struct Layout {
     #[arg(long, hide_possible_values = true)]
     pub format: Option<InputFormat>,
     /// Build the keys from columns or fields: text such as `user/<_id.$oid>`, or a tuple such as
-    /// `("order", <id>, "<name>")`, in which a field without quotes is an integer
+    /// `("order", <id>, "<name>", "<at>"::time)`, in which a field without quotes is an integer
     #[arg(long, value_name = "TEMPLATE", group = "keys", value_parser = KeyTemplate::parse)]
     pub key: Option<KeyTemplate>,
     /// Short for `--key '<NAME>'`

@@ -36,7 +36,7 @@ pub struct LostWrite {
     pub op: WriteOp,
 }
 
-/// A key with lost writes.
+/// A key with lost writes, or the prefix of a feed with only its lost appends.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LostKey {
     /// The key.
@@ -76,7 +76,7 @@ pub fn lost_keys(certificate: &Certificate, unacknowledged: bool) -> Vec<LostKey
 
     // Group the writes by key, without the retries of earlier entries.
     let mut earlier_requests = BTreeSet::new();
-    let mut keys: BTreeMap<&Bytes, Vec<LostWrite>> = BTreeMap::new();
+    let mut keys: BTreeMap<(&Bytes, bool), Vec<LostWrite>> = BTreeMap::new();
     for entry in entries.into_iter().filter(|entry| entry.acknowledged || unacknowledged) {
         let idempotency_keys = entry.idempotency.iter().chain(std::iter::repeat(&None));
         let mut entry_requests = Vec::new();
@@ -87,7 +87,7 @@ pub fn lost_keys(certificate: &Certificate, unacknowledged: bool) -> Vec<LostKey
                 continue;
             }
             entry_requests.extend(request);
-            keys.entry(&op.key).or_default().push(LostWrite {
+            keys.entry((&op.key, op.mutation.is_append())).or_default().push(LostWrite {
                 version: version(entry.position),
                 time_ms: entry.time_ms,
                 idempotency: *idempotency,
@@ -101,7 +101,7 @@ pub fn lost_keys(certificate: &Certificate, unacknowledged: bool) -> Vec<LostKey
     }
 
     let common = version(common);
-    keys.into_iter().map(|(key, writes)| LostKey { key: key.clone(), common, since_ms, writes }).collect()
+    keys.into_iter().map(|((key, _), writes)| LostKey { key: key.clone(), common, since_ms, writes }).collect()
 }
 
 /// What a replay must do with a key.
@@ -173,13 +173,13 @@ fn apply_write(value: Option<VersionedValue>, write: &LostWrite) -> Option<Versi
     let mutation = &write.op.mutation;
     let expires_at_ms = mutation.expires_at_ms(write.time_ms, current.as_ref().map(|current| current.expires_at_ms));
     let written = |value| VersionedValue { value, version: write.version, expires_at_ms };
+    if let Some(increment) = mutation.as_increment() {
+        return match Mutation::add_to_counter(current.as_ref().map(|current| &current.value[..]), increment.by) {
+            Ok(sum) if increment.allows(sum) => Some(written(sum.to_string().into())),
+            _ => value,
+        };
+    }
     match *mutation {
-        Mutation::Increment { by, at_least, .. } => {
-            match Mutation::add_to_counter(current.as_ref().map(|current| &current.value[..]), by) {
-                Ok(sum) if at_least.is_none_or(|bound| sum >= bound) => Some(written(sum.to_string().into())),
-                _ => value,
-            }
-        }
         Mutation::Renew { .. } => current.map(|current| VersionedValue { expires_at_ms, ..current }),
         _ => mutation.value().cloned().map(written),
     }

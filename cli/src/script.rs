@@ -19,8 +19,7 @@ use crate::args::positive;
 use crate::value::Encoding;
 use bytes::Bytes;
 use fulcrum_cluster::limits::{MAX_KEY_BYTES, MAX_RANGE_ROWS, MAX_VALUE_BYTES};
-use fulcrum_types::{Condition, KeyRange, Version};
-use std::time::Duration;
+use fulcrum_types::{Condition, Increment, KeyRange, Version};
 use words::{Word, words};
 
 /// A line of a script.
@@ -50,14 +49,9 @@ pub enum Verb {
     /// Delete the keys with the prefix that lie within these bounds.
     DeleteRange(KeyRange),
     /// Add to the counter.
-    Increment {
-        /// The amount.
-        by: i64,
-        /// Time to live, if the increment creates the key.
-        ttl: Option<Duration>,
-        /// Commit the transaction only if the counter then has at least this value.
-        at_least: Option<i64>,
-    },
+    Increment(Increment),
+    /// Append this value to the feed with the prefix.
+    Append(Bytes),
     /// Commit the transaction only if this condition holds.
     If(Condition),
     /// Commit the transaction only if the lock with this name has this fencing token.
@@ -132,7 +126,7 @@ pub fn parse(source: &[u8], encodings: ScriptEncodings) -> Result<Vec<ScriptComm
             line,
             column: 1,
             reason:
-                "no command: a script needs at least one get, scan, put, delete, delete-range, increment, if or fence"
+                "no command: a script needs at least one get, scan, put, delete, delete-range, increment, append, if or fence"
                     .to_owned(),
         });
     }
@@ -157,9 +151,11 @@ fn parse_line(line: &[u8], encodings: ScriptEncodings) -> Result<Option<ScriptCo
     let Some(verb) = words.next() else { return Ok(None) };
 
     // Check the verb first, so that a misspelt one is not reported as a missing argument.
-    const VERBS: &str = "use get, scan, put, delete, delete-range, increment, if or fence";
-    if !matches!(verb.text.as_str(), "get" | "scan" | "put" | "delete" | "delete-range" | "increment" | "if" | "fence")
-    {
+    const VERBS: &str = "use get, scan, put, delete, delete-range, increment, append, if or fence";
+    if !matches!(
+        verb.text.as_str(),
+        "get" | "scan" | "put" | "delete" | "delete-range" | "increment" | "append" | "if" | "fence"
+    ) {
         return Err(SyntaxError::at(verb.column, format!("unknown command '{}': {VERBS}", excerpt(&verb.text))));
     }
 
@@ -175,6 +171,7 @@ fn parse_line(line: &[u8], encodings: ScriptEncodings) -> Result<Option<ScriptCo
         "delete" => Verb::Delete,
         "delete-range" => Verb::DeleteRange(parse_deleted_bounds(&word, &mut words, encodings)?),
         "increment" => parse_increment(&mut words)?,
+        "append" => Verb::Append(parse_value(&words.require("the value")?, encodings)?),
         "fence" => Verb::Fence(parse_token(&words.require("the fencing token")?)?),
         _ => Verb::If(parse_condition(&mut words, encodings)?),
     };
@@ -257,26 +254,28 @@ fn parse_row_limit(word: &Word) -> Result<u32, SyntaxError> {
     }
 }
 
-/// Parses `N [at-least N] [ttl TIME]`.
+/// Parses `N [at-least N] [at-most N] [ttl TIME]`.
 fn parse_increment(words: &mut LineWords) -> Result<Verb, SyntaxError> {
     let by = parse_integer(&words.require("the number to add")?)?;
 
     let mut ttl = None;
-    let mut at_least = None;
+    let (mut at_least, mut at_most) = (None, None);
     while let Some(option) = words.next() {
         match option.text.as_str() {
             "at-least" if at_least.is_none() => at_least = Some(parse_integer(&words.require("the lower bound")?)?),
+            "at-most" if at_most.is_none() => at_most = Some(parse_integer(&words.require("the upper bound")?)?),
             "ttl" if ttl.is_none() => {
                 let time = words.require("the time to live")?;
                 ttl = Some(positive(&time.text).map_err(|why| SyntaxError::at(time.column, format!("ttl: {why}")))?);
             }
             other => {
-                let reason = format!("unexpected '{}': use `at-least N` and `ttl TIME`, each once", excerpt(other));
+                let reason =
+                    format!("unexpected '{}': use `at-least N`, `at-most N` and `ttl TIME`, each once", excerpt(other));
                 return Err(SyntaxError::at(option.column, reason));
             }
         }
     }
-    Ok(Verb::Increment { by, ttl, at_least })
+    Ok(Verb::Increment(Increment { by, ttl, at_least, at_most }))
 }
 
 fn parse_integer(word: &Word) -> Result<i64, SyntaxError> {
@@ -392,6 +391,7 @@ impl LineWords {
 mod tests {
     use super::*;
     use fastrand::Rng;
+    use std::time::Duration;
 
     fn read(source: &str) -> Result<Vec<ScriptCommand>, ScriptError> {
         parse(source.as_bytes(), ScriptEncodings::default())
@@ -413,7 +413,7 @@ mod tests {
             if stock pears version = 12\n\
             \tdelete stock apples\n\
             put orders 'order 7' \"2\\tapples \\\"red\\\"\\\\\"\n\
-            increment stock pears -2 ttl 1s at-least -5\n\
+            increment stock pears -2 ttl 1s at-least -5 at-most 7\n\
             scan orders {a}/ reverse limit 2 end {a}/9 start {a}/1\n\
             put carts 7 keep-expiry keep-expiry\n\
             put orders a#1 ''";
@@ -431,7 +431,12 @@ mod tests {
                 one(
                     "stock",
                     "pears",
-                    Verb::Increment { by: -2, ttl: Some(Duration::from_secs(1)), at_least: Some(-5) }
+                    Verb::Increment(Increment {
+                        by: -2,
+                        ttl: Some(Duration::from_secs(1)),
+                        at_least: Some(-5),
+                        at_most: Some(7)
+                    })
                 ),
                 one("orders", "{a}/", Verb::Scan(scan)),
                 one("carts", "7", Verb::PutKeepingExpiry("keep-expiry".into())),

@@ -5,6 +5,7 @@
 //! - [`leaderless`] replaces siblings and increments counters.
 //! - [`bank`] moves money in transactions.
 //! - [`whole_reads`] sends batches and scans beside transactions.
+//! - [`mirrors`] reads a prefix from memory, beside its writers.
 //! - [`health`] waits until the cluster is ready for the load, or has recovered from its faults.
 //! - [`judge`] compares the records with the guarantees.
 //!
@@ -15,6 +16,7 @@ mod client;
 pub mod health;
 pub mod judge;
 pub mod leaderless;
+pub mod mirrors;
 pub mod traffic;
 pub mod whole_reads;
 

@@ -5,12 +5,14 @@
 //! 1. Import a real data set into three keyspaces: `sync`, `async` and `raft` (`setup`).
 //! 2. Let clients read and write there (`load`), and move money between two more keyspaces (`bank`). Meanwhile, a node
 //!    with primaries and then the coordinator crash.
-//! 3. Check everything that the clients observed ([`crate::checked_load::judge`]), and return the results (`results`).
+//! 3. Report the reads that a mirror has served during these crashes (`mirror`).
+//! 4. Check everything that the clients observed ([`crate::checked_load::judge`]), and return the results (`results`).
 //!
 //! The crashes come at fixed times, not at chosen steps of a protocol. The simulation covers the other cases.
 
 mod bank;
 mod load;
+mod mirror;
 mod results;
 mod setup;
 mod story;
@@ -30,6 +32,7 @@ use fulcrum_api::task;
 use fulcrum_client::{Client, Config};
 use fulcrum_terminal::ProgressDisplay;
 use fulcrum_types::Mode;
+use mirror::MirrorReads;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -90,15 +93,23 @@ pub async fn run(lab: &Lab, options: DemoOptions, story: Story) -> Result<DemoRe
     let data = setup::data_set()?;
     let mut records = ClientRecords::default();
     let (keyspaces, banks) = tokio::try_join!(demo.prepare(&data, &mut records), demo.open_banks())?;
-    records.join(demo.load(&keyspaces, &data, &banks).await?);
+    let (load, mirror) = tokio::try_join!(demo.load(&keyspaces, &data, &banks), demo.read_mirror())?;
+    records.join(load);
+    story.step(3, "Mirror", &mirror.to_string());
 
-    demo.check(records, &banks, matrix).await
+    demo.check(records, &banks, matrix, mirror).await
 }
 
 impl Demo<'_> {
     /// Waits until the cluster has recovered, and checks everything that the clients have observed.
-    async fn check(&self, mut records: ClientRecords, banks: &Banks, matrix: Matrix) -> Result<DemoResults> {
-        self.story.step(3, "Check", "compare every response with the guarantees");
+    async fn check(
+        &self,
+        mut records: ClientRecords,
+        banks: &Banks,
+        matrix: Matrix,
+        mirror: MirrorReads,
+    ) -> Result<DemoResults> {
+        self.story.step(4, "Check", "compare every response with the guarantees");
         let names = MODES.map(keyspace_of);
         let health = until_healthy(&self.client, &names, LossCertificates::Complete, RECOVER_WITHIN).await?;
         let reads = names.iter().zip(MODES).map(|(name, mode)| final_reads(&self.client, name, mode));
@@ -123,6 +134,7 @@ impl Demo<'_> {
         Ok(DemoResults {
             seed: self.options.seed,
             matrix,
+            mirror,
             operations: records.samples.len(),
             transfers: banks.transfers(),
             lost,

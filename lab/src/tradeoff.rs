@@ -9,18 +9,20 @@
 //!
 //! | step | what it measures |
 //! | --- | --- |
-//! | no fault | latencies, stale reads, transactions, and the prediction of `fulcrum advise` |
-//! | zone a is partitioned | which client can write, lost writes, conflicting values |
-//! | the primaries and the metadata store fail | the same, which shows the modes that elect without the store |
+//! | no fault | latencies, stale reads, transactions, mirrors, and the prediction of `fulcrum advise` |
+//! | zone a is partitioned | which client can write, lost writes, conflicting values, whether a mirror answers |
+//! | the primaries and the metadata store fail | the same without mirrors, which shows the modes that elect without the store |
 //!
-//! `probes` sends the single requests, `figures` evaluates the workload, and `table` and `summary` format the result.
+//! `probes` and `mirrors` send the single requests, and `figures` evaluates the workload. `table` and `summary` format
+//! the result.
 
 mod figures;
+mod mirrors;
 mod probes;
 mod summary;
 mod table;
 
-pub use figures::{Latency, Matrix, ModeFigures, ReadFigures};
+pub use figures::{Latency, Matrix, MirrorFigures, ModeFigures, ReadFigures};
 pub use table::render;
 
 use crate::fault::{Fault, ZoneFault};
@@ -35,6 +37,7 @@ use fulcrum_advice::{CutOff, Writes};
 use fulcrum_api::task;
 use fulcrum_client::Client;
 use fulcrum_types::Mode;
+use mirrors::ModeMirrors;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -72,11 +75,15 @@ pub async fn measure(lab: &Lab, duration: Duration, progress: impl Fn(u64)) -> R
     let loads = [Workload::start(&near, "item/near"), Workload::start(&far, "item/far")];
     let measurement = Measurement { lab, near, far, loads };
 
-    let mut modes = measurement.measure_without_fault(duration).await?;
+    let (mut modes, mut mirrors) = measurement.measure_without_fault(duration).await?;
     progress(1);
-    let partition = measurement.measure_fault(Outage::Partition, &modes).await?;
+    let partition = measurement.measure_fault(Outage::Partition, &modes, &mut mirrors).await?;
+    for figures in &mut modes {
+        figures.mirror = mirrors.iter().find(|mirrors| mirrors.mode == figures.mode).map(|mirrors| mirrors.figures);
+    }
+    drop(mirrors);
     progress(2);
-    let crash = measurement.measure_fault(Outage::CrashWithoutMetadata, &modes).await?;
+    let crash = measurement.measure_fault(Outage::CrashWithoutMetadata, &modes, &mut []).await?;
     progress(STEPS);
 
     for ((figures, partition), crash) in modes.iter_mut().zip(partition).zip(crash) {
@@ -131,11 +138,16 @@ impl Measurement<'_> {
         self.loads.each_ref().map(|load| load.samples(since).into_iter().filter(|sample| sample.mode == mode).collect())
     }
 
-    async fn measure_without_fault(&self, duration: Duration) -> Result<Vec<ModeFigures>, LabError> {
+    async fn measure_without_fault(
+        &self,
+        duration: Duration,
+    ) -> Result<(Vec<ModeFigures>, Vec<ModeMirrors>), LabError> {
         self.prepare().await?;
         let began = Instant::now();
         let measure = |(keyspace, mode)| self.measure_mode(keyspace, mode, began, duration);
-        task::try_join_all(KEYSPACES.map(measure)).await
+        let (modes, mirrors) =
+            tokio::join!(task::try_join_all(KEYSPACES.map(measure)), mirrors::open_all(&self.near, &self.far));
+        Ok((modes?, mirrors?))
     }
 
     /// Runs the probes of one mode beside the workloads, and evaluates both when `duration` has passed.
@@ -163,8 +175,13 @@ impl Measurement<'_> {
         Ok(ModeFigures::of(predicted, &samples, &stale, transactions, [near, far]))
     }
 
-    /// Causes a fault and heals it. Returns its effects on each mode.
-    async fn measure_fault(&self, outage: Outage, modes: &[ModeFigures]) -> Result<Vec<CutOff>, LabError> {
+    /// Causes a fault and heals it. Returns its effects on each mode. Reads the `mirrors` during the fault.
+    async fn measure_fault(
+        &self,
+        outage: Outage,
+        modes: &[ModeFigures],
+        mirrors: &mut [ModeMirrors],
+    ) -> Result<Vec<CutOff>, LabError> {
         let began = Instant::now();
         self.prepare().await?;
         self.inject(outage).await;
@@ -178,7 +195,8 @@ impl Measurement<'_> {
 
         // Observe the clients while the fault is still in effect.
         let failed_over = Instant::now();
-        tokio::join!(probes::write_in_all_modes(&self.far, &conflict_key, "far"), async {
+        let read_mirrors = task::join_all(mirrors.iter_mut().map(ModeMirrors::read_when_cut_off));
+        tokio::join!(probes::write_in_all_modes(&self.far, &conflict_key, "far"), read_mirrors, async {
             sleep(OBSERVE_FOR).await;
             task::join_all(self.loads.each_ref().map(Workload::finish)).await
         });
@@ -286,6 +304,8 @@ mod tests {
         for figures in &matrix.modes {
             assert_eq!(figures.predicted_partition(), figures.partition, "{}", figures.mode);
             assert_eq!(figures.predicted.without_etcd, figures.crash_without_metadata.outside, "{}", figures.mode);
+            let is_local = |mirror: MirrorFigures| mirror.answers_when_cut_off && mirror.latency.far_ms.unwrap() < 0.5;
+            assert_eq!(figures.mirror.map(is_local), figures.mode.is_ordered().then_some(true), "{figures:?}");
         }
 
         let paint = fulcrum_terminal::Paint::plain();

@@ -5,15 +5,17 @@
 //! - `proxy` serves gRPC, and passes on the calls that no event concerns. `call` sends requests to the router.
 //! - `choices` selects the calls that get an event, and `report` records them.
 //! - `reads` answers weak reads as a lagging replica would. It takes old values from `history` or `leaderless`.
+//! - `mirrors` delays the changes of mirrors.
 //! - `writes` loses responses, first attempts and locks. `failover` loses writes.
 //! - `setup` keeps the set-up of tests out of all this.
-//! - `savings` predicts what a weaker level saves.
+//! - `savings` predicts what a weaker level or a mirror saves.
 
 mod call;
 mod choices;
 mod failover;
 mod history;
 mod leaderless;
+mod mirrors;
 mod proxy;
 mod reads;
 mod report;
@@ -25,7 +27,7 @@ mod writes;
 
 pub use choices::{EventKind, Keyspaces, weaker_levels};
 pub use report::{Event, Gap, TrialReport, Usage};
-pub use savings::{Savings, savings};
+pub use savings::{MirrorSavings, Savings, mirror_savings, savings};
 
 use crate::local_cluster::{LocalCluster, LocalClusterOptions};
 use crate::mutex::lock;
@@ -78,6 +80,7 @@ struct State {
     choices: choices::Choices,
     report: Mutex<TrialReport>,
     histories: Mutex<history::Histories>,
+    mirrors: mirrors::Mirrors,
     replaced: Mutex<leaderless::ReplacedValues>,
     retries: Mutex<writes::PlannedRetries>,
     setup_writes: setup::SetupWrites,
@@ -108,6 +111,7 @@ impl Trial {
             choices: choices::Choices::new(options.seed, options.kinds, options.keyspaces),
             report: Mutex::default(),
             histories: Mutex::default(),
+            mirrors: mirrors::Mirrors::new(),
             replaced: Mutex::default(),
             retries: Mutex::default(),
             setup_writes: setup::SetupWrites::default(),

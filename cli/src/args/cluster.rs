@@ -226,7 +226,7 @@ pub struct ReplayArgs {
     /// Also restore keys that have no value now. They may have been deleted or have expired after the failover
     #[arg(long)]
     pub absent: bool,
-    /// Also replay a loss of unknown extent, and increments that another attempt may have applied already
+    /// Also replay a loss of unknown extent, increments that another attempt may have applied already, and appends
     #[arg(long)]
     pub unverified: bool,
     /// Write the changes instead of only showing them

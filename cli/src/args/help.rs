@@ -6,7 +6,7 @@ use clap::{Command, CommandFactory};
 /// Each heading with its commands. The generator of manual pages reads the sections that begin with "Commands".
 const SECTIONS: [(&str, &str); 6] = [
     ("Commands to try Fulcrum", "dev demo lab tradeoff bench"),
-    ("Commands for one key", "get put delete cas increment touch lock locks outcome"),
+    ("Commands for one key", "get put delete cas increment append touch lock locks outcome"),
     ("Commands for many keys", "scan watch txn delete-range import export"),
     ("Commands for keyspaces", "keyspace apply advise try backup"),
     ("Commands to operate a cluster", "status node placement failover metadata upgrade"),

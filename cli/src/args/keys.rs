@@ -4,7 +4,7 @@ use super::{EncodingArgs, KeyArgs, ReadArgs, positive};
 use crate::value::Encoding;
 use anyhow::anyhow;
 use bytes::Bytes;
-use clap::{Args, value_parser};
+use clap::{Arg, Args, value_parser};
 use fulcrum_api::config::duration;
 use fulcrum_api::watch_token::WatchToken;
 use std::ffi::OsString;
@@ -51,6 +51,32 @@ pub struct PutArgs {
     pub causal: CausalArgs,
 }
 
+/// Arguments of `fulcrum append`.
+#[derive(Debug, Args)]
+#[command(mut_args(key_as_prefix))]
+pub struct AppendArgs {
+    /// Prefix of the feed
+    #[command(flatten)]
+    pub prefix: KeyArgs,
+    /// The value. `-` reads it from standard input
+    #[arg(allow_negative_numbers = true)]
+    pub value: String,
+    /// Encoding of the given value
+    #[command(flatten)]
+    pub encoding: EncodingArgs,
+    /// Time to live: the value expires after this time [default: it never expires]
+    #[arg(long, value_parser = positive, value_name = "TIME")]
+    pub ttl: Option<Duration>,
+}
+
+/// `mut_arg` would move the key behind the value.
+fn key_as_prefix(arg: Arg) -> Arg {
+    if arg.get_id() != "key" {
+        return arg;
+    }
+    arg.value_name("PREFIX").help("The prefix of the feed, with a whole partition key")
+}
+
 /// Options of a put or delete in a leaderless keyspace.
 #[derive(Debug, Args)]
 pub struct CausalArgs {
@@ -87,6 +113,9 @@ pub struct IncrementArgs {
     /// Add only if the counter then has at least this value. Otherwise exit with code 4
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     pub at_least: Option<i64>,
+    /// Add only if the counter then has at most this value. Otherwise exit with code 4
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    pub at_most: Option<i64>,
     /// Leaderless keyspaces: wait for this many replicas [default and minimum: the keyspace's write quorum]
     #[arg(long, value_name = "W", value_parser = value_parser!(u32).range(1..))]
     pub write_quorum: Option<u32>,

@@ -31,7 +31,8 @@ Script commands, one per line:
                                     keeps its expiry
   delete KEYSPACE KEY               delete the key
   delete-range KEYSPACE PREFIX      delete the keys with the prefix; `start KEY` and `end KEY` may follow
-  increment KEYSPACE KEY N          add to a counter; `at-least N` and `ttl TIME` may follow
+  increment KEYSPACE KEY N          add to a counter; `at-least N`, `at-most N` and `ttl TIME` may follow
+  append KEYSPACE PREFIX VALUE      add the value to a feed; all appends need one partition key
   if KEYSPACE KEY exists            require that the key has a value
   if KEYSPACE KEY absent            require that the key has no value
   if KEYSPACE KEY = VALUE           require this value

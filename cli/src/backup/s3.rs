@@ -69,7 +69,7 @@ pub(super) fn open(location: &str) -> anyhow::Result<Directory> {
     Ok(Arc::new(Prefix::new(build_client(bucket)?, bucket, path)?))
 }
 
-/// Creates a client that trusts the certificate authorities of the system, or those in `SSL_CERT_FILE`.
+/// Creates a client that trusts the certificate authorities of the system, or on Linux those in `SSL_CERT_FILE`.
 fn build_client(bucket: &str) -> anyhow::Result<AmazonS3> {
     install_default_provider();
 
@@ -132,7 +132,8 @@ fn describe(error: &object_store::Error) -> String {
     }
 
     if is_certificate_problem(&cause) {
-        text += "; install the package ca-certificates, or set SSL_CERT_FILE to the file of the server's authority";
+        text += "; install the package ca-certificates, or set SSL_CERT_FILE to the file of the server's authority \
+                 (on macOS, add it to the keychain)";
     } else if cause.contains("URL scheme is not allowed") {
         text += "; use an https:// endpoint, or an http:// endpoint with AWS_ALLOW_HTTP=true";
     }

@@ -11,6 +11,7 @@ use crate::render::{ProgressDisplay, number_of, receipt_json, visible};
 use crate::stop_signals::StopSignals;
 use crate::value::Encoding;
 use fulcrum_client::{DeleteProgress, DeleteRange, Error, Keyspace, Range};
+use fulcrum_types::RequestError;
 use futures::TryStreamExt;
 use serde_json::json;
 use std::io::{self, IsTerminal};
@@ -61,6 +62,10 @@ pub(crate) async fn run(context: &Context, args: &DeleteRangeArgs) -> CommandRes
     };
     let failure = match ended {
         Some(Ok(())) => return show(context, &progress),
+        // The same token would fail again.
+        Some(Err(error @ Error::Request(RequestError::HistoryLost { .. }))) => {
+            return Err(CliError::client(what, &error));
+        }
         Some(Err(error)) => CliError::client(what, &error),
         None => CliError::interrupted(what, "stopped by a signal; the router may have deleted further keys"),
     };

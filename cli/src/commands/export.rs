@@ -21,13 +21,20 @@ use std::path::Path;
 
 /// Only the owner can read an export, because it bypasses the rights of the keyspace.
 const FILE_MODE: u32 = 0o600;
+/// The buffer for a regular file.
+const FILE_BUFFER_BYTES: usize = 64 * 1024;
+/// The buffer for any other output. The scan keeps its snapshot if the reader of a pipe takes this much in 9 minutes.
+const PIPE_BUFFER_BYTES: usize = 8 * 1024;
+/// The progress display reads a clock, so it counts in steps of this many rows.
+const PROGRESS_ROWS: u64 = 64;
 
 /// Exports a keyspace.
 pub(crate) async fn run(context: &Context, args: &ExportArgs) -> CommandResult {
-    let (keyspace, session) = context.keyspace(&args.keyspace).await?;
+    let (client, session) = context.client_in_session().await?;
+    let keyspace = session.attach(client.keyspace(&args.keyspace));
     let range = prefix_range(args.prefix.as_deref())?;
     let keeps_history = true;
-    let source = ScanSource::open(context, &keyspace, args.snapshot, keeps_history).await?;
+    let source = ScanSource::open(&client, &keyspace, args.snapshot, keeps_history).await?;
     let scan = source.scan(range, &args.read, args.allow_torn);
     let format = args.format.or_else(|| Format::of_name(&args.file)).unwrap_or(Format::Tsv);
     let mut writer = ExportWriter::open(&args.file, format)?;
@@ -105,7 +112,7 @@ struct ExportCounts {
     siblings: u64,
 }
 
-/// Writes all rows of the scan.
+/// Writes all rows of the scan. It takes them one by one, which renews the snapshot while a slow pipe takes a page.
 async fn copy(
     scan: Scan,
     writer: &mut ExportWriter,
@@ -114,19 +121,19 @@ async fn copy(
 ) -> Result<ExportCounts, CliError> {
     let what = format!("cannot export '{keyspace}'");
     let mut counts = ExportCounts::default();
-    let mut pages = std::pin::pin!(scan.pages());
+    let mut rows = std::pin::pin!(scan.rows());
 
-    while let Some(page) = pages.try_next().await.or_fail(&what)? {
-        let rows = page.rows.len() as u64;
-        for row in page.rows {
-            if row.siblings > 1 {
-                counts.siblings += 1;
-            }
-            writer.write(row)?;
+    while let Some(row) = rows.try_next().await.or_fail(&what)? {
+        if row.siblings > 1 {
+            counts.siblings += 1;
         }
-        counts.records += rows;
-        progress.add(rows);
+        writer.write(row)?;
+        counts.records += 1;
+        if counts.records % PROGRESS_ROWS == 0 {
+            progress.add(PROGRESS_ROWS);
+        }
     }
+    progress.add(counts.records % PROGRESS_ROWS);
     Ok(counts)
 }
 
@@ -161,7 +168,7 @@ impl ExportWriter {
         let gzip = path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("gz"));
         if path == Path::new("-") {
             return Ok(ExportWriter {
-                writer: RecordWriter::new(Box::new(StandardOutput), format, gzip),
+                writer: RecordWriter::new(Box::new(StandardOutput), format, gzip, PIPE_BUFFER_BYTES),
                 name: "standard output".to_owned(),
                 file: None,
             });
@@ -174,7 +181,9 @@ impl ExportWriter {
         if file.is_unfinished() && path.exists() {
             show_plan(format!("replace the file {name} when the export is complete"));
         }
-        Ok(ExportWriter { writer: RecordWriter::new(Box::new(output), format, gzip), name, file: Some(file) })
+        let buffer_bytes = if file.is_unfinished() { FILE_BUFFER_BYTES } else { PIPE_BUFFER_BYTES };
+        let writer = RecordWriter::new(Box::new(output), format, gzip, buffer_bytes);
+        Ok(ExportWriter { writer, name, file: Some(file) })
     }
 
     fn write(&mut self, row: Row) -> Result<(), CliError> {

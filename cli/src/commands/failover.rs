@@ -111,15 +111,23 @@ fn entry_lines(certificate: &Certificate, entry: &LostEntry) -> String {
                 format!("  put {key} = {}\n", value.escape_ascii())
             }
             Mutation::Delete => format!("  delete {key}\n"),
-            Mutation::Increment { by, at_least: None, .. } => format!("  increment {key} by {by}\n"),
-            Mutation::Increment { by, at_least: Some(bound), .. } => {
-                format!("  increment {key} by {by}, at least {bound}\n")
+            Mutation::Append { value, .. } => format!("  append to {key}: {}\n", value.escape_ascii()),
+            Mutation::Increment { by, .. } | Mutation::IncrementUpTo { by, .. } => {
+                let bounds = bounds_of(write).map(|(name, bound)| format!(", at {name} {bound}"));
+                format!("  increment {key} by {by}{}\n", String::from_iter(bounds))
             }
             Mutation::Renew { ttl } => format!("  renew {key} for {}\n", span(*ttl)),
         };
         text.push_str(&line);
     }
     text
+}
+
+fn bounds_of(write: &WriteOp) -> impl Iterator<Item = (&'static str, i64)> {
+    let increment = write.mutation.as_increment().unwrap_or_default();
+    [("least", increment.at_least), ("most", increment.at_most)]
+        .into_iter()
+        .filter_map(|(name, bound)| Some((name, bound?)))
 }
 
 /// The JSON of the report, in which the lost entries have readable keys and values.
@@ -150,11 +158,10 @@ fn write_json(write: &WriteOp) -> Value {
             bytes_field(&mut object, "put", value, Encoding::Text);
         }
         Mutation::Delete => object["delete"] = true.into(),
-        Mutation::Increment { by, at_least, .. } => {
+        Mutation::Append { value, .. } => bytes_field(&mut object, "append", value, Encoding::Text),
+        Mutation::Increment { by, .. } | Mutation::IncrementUpTo { by, .. } => {
             object["increment"] = json!(by);
-            if let Some(bound) = at_least {
-                object["at_least"] = json!(bound);
-            }
+            bounds_of(write).for_each(|(name, bound)| object[format!("at_{name}")] = json!(bound));
         }
         Mutation::Renew { ttl } => object["renew_ms"] = json!(ttl.as_millis()),
     }

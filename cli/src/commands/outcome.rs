@@ -26,7 +26,9 @@ pub(crate) async fn run(context: &Context, args: &OutcomeArgs) -> CommandResult 
 
     // Each state has a name for scripts and a sentence for users.
     let (state, text) = match &outcome {
-        Outcome::Known(outcomes) if outcomes.iter().any(is_applied) => ("applied", "the write was applied"),
+        Outcome::Known(outcomes) if outcomes.iter().any(WriteOutcome::is_applied) => {
+            ("applied", "the write was applied")
+        }
         Outcome::Known(outcomes) if matches!(outcomes[..], [WriteOutcome::NotIncremented { .. }]) => {
             ("not_incremented", "the value is not a number, or the sum overflows; nothing was changed")
         }
@@ -46,10 +48,6 @@ pub(crate) async fn run(context: &Context, args: &OutcomeArgs) -> CommandResult 
     })
 }
 
-fn is_applied(outcome: &WriteOutcome) -> bool {
-    matches!(outcome, WriteOutcome::Applied { .. } | WriteOutcome::Incremented { .. })
-}
-
 fn outcomes_json(outcome: &Outcome) -> Vec<Value> {
     match outcome {
         Outcome::Known(outcomes) => outcomes.iter().map(write_json).collect(),
@@ -66,6 +64,7 @@ fn write_json(outcome: &WriteOutcome) -> Value {
         WriteOutcome::Incremented { version, value } => {
             json!({"applied": true, "version": version.0, "value": value.to_string()})
         }
+        WriteOutcome::Appended { version, number } => json!({"applied": true, "version": version.0, "number": number}),
         _ => json!({"applied": false}),
     }
 }

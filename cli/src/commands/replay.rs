@@ -61,7 +61,7 @@ enum KeyOutcome {
     WrittenSince,
     /// The key has no value, and may have been deleted or have expired. Only `--absent` restores it.
     Absent,
-    /// A lost increment of the key may have been applied already. Only `--unverified` restores it.
+    /// A lost increment or append may have been applied already. Only `--unverified` restores it.
     Unverified,
 }
 
@@ -265,6 +265,11 @@ impl ReplayJob<'_> {
             Ok(expired_outcomes) => expired_outcomes,
             Err(error) => return KeyReplay { lost, outcome: Err(error), expired_outcomes: 0 },
         };
+        if lost.writes.iter().any(|write| write.op.mutation.is_append()) {
+            let outcome = self.append_again(&lost).await;
+            return KeyReplay { lost, outcome, expired_outcomes };
+        }
+
         // A repeated put or delete only takes effect as late as its client learned of it. An increment counts twice.
         let may_count_twice = expired_outcomes > 0 && lost.writes.iter().any(|write| write.op.is_increment());
         let outcome = self.restore_key(&lost, may_count_twice).await;
@@ -291,6 +296,18 @@ impl ReplayJob<'_> {
 
         lost.writes = really_lost;
         Ok(expired_outcomes)
+    }
+
+    /// Adds lost appends to the end of their feed. They get new keys, so nothing shows whether an earlier replay has
+    /// added them already.
+    async fn append_again(&self, lost: &LostKey) -> Result<KeyOutcome, Error> {
+        if !self.args.unverified {
+            return Ok(KeyOutcome::Unverified);
+        }
+        if self.args.yes {
+            self.keyspace.batch_write(lost.writes.iter().map(|write| write.op.clone())).await?;
+        }
+        Ok(KeyOutcome::Put)
     }
 
     /// Gives a key the value that its lost writes lead to. Without `--yes`, it only reads.
@@ -396,8 +413,10 @@ fn show(context: &Context, args: &ReplayArgs, counts: &ReplayCounts) -> Result<(
         &counts.absent,
         "absent and possibly deleted or expired since the failover (restore them with --absent)",
     );
-    text +=
-        &unchanged_line(&counts.unverified, "with increments that could count twice (restore them with --unverified)");
+    text += &unchanged_line(
+        &counts.unverified,
+        "with increments or appends that could count twice (restore them with --unverified)",
+    );
     print(text)?;
 
     // Warn of writes that the replay may apply a second time.

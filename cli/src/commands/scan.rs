@@ -29,17 +29,19 @@ struct ScanResult {
 
 /// Scans a keyspace.
 pub(crate) async fn run(context: &Context, args: &ScanArgs) -> CommandResult {
-    let (keyspace, session) = context.keyspace(&args.keyspace).await?;
+    let (client, session) = context.client_in_session().await?;
+    let keyspace = session.attach(client.keyspace(&args.keyspace));
     let range = args.range.range()?;
     let keeps_history = false;
-    let source = ScanSource::open(context, &keyspace, args.snapshot, keeps_history).await?;
+    let source = ScanSource::open(&client, &keyspace, args.snapshot, keeps_history).await?;
     let mut scan = source.scan(range, &args.read, args.allow_torn);
     let what = format!("cannot scan '{}'", args.keyspace);
 
     // `--count` prints one number, and needs none of the options below.
     if args.count {
-        let count = scan.count().await.or_fail(what)?;
+        let count = scan.count().await;
         source.close().await;
+        let count = count.or_fail(what)?;
         session.save()?;
         if count == 0 {
             suggest_tuple(context, &keyspace, args.range.prefix.as_deref(), &args.read).await;
@@ -67,8 +69,9 @@ pub(crate) async fn run(context: &Context, args: &ScanArgs) -> CommandResult {
     let add_row = |row: &Row| {
         if context.json() { json_rows.push(row_json(row, values)) } else { table.row(row_cells(row, values)) }
     };
-    let result = read(scan.limit(args.limit), &args.read.accept, add_row).await.or_fail(what)?;
+    let result = read(scan.limit(args.limit), &args.read.accept, add_row).await;
     source.close().await;
+    let result = result.or_fail(what)?;
     session.save()?;
 
     if context.json() {

@@ -1,10 +1,11 @@
-//! The commands that write one key: `fulcrum put`, `cas`, `delete`, `increment` and `touch`.
+//! The commands that write one key: `fulcrum put`, `cas`, `delete`, `increment`, `append` and `touch`.
 //!
 //! A condition that does not hold is a result and no error. The command reports it, and exits with code 4.
 
-use crate::args::{CasArgs, DeleteArgs, IncrementArgs, PutArgs, TouchArgs};
+use crate::args::{AppendArgs, CasArgs, DeleteArgs, IncrementArgs, PutArgs, TouchArgs};
 use crate::context::{CommandResult, Context, SessionFile, note, print, value_from};
 use crate::exit::{CliError, Exit, OrFail};
+use crate::key::{key_fields, show_key};
 use crate::render::{number_of, receipt_json, span};
 use crate::value::Encoding;
 use fulcrum_client::{Error, Write, WriteResult};
@@ -103,10 +104,33 @@ pub(crate) async fn increment(context: &Context, args: &IncrementArgs) -> Comman
     if let Some(bound) = args.at_least {
         increment = increment.at_least(bound).into();
     }
+    if let Some(bound) = args.at_most {
+        increment = increment.at_most(bound).into();
+    }
     if let Some(quorum) = args.write_quorum {
         increment = increment.quorum(quorum);
     }
     show(context, &session, Verb::Increment, &args.key.describe(), increment.await)
+}
+
+/// Adds a value to a feed and prints its key.
+pub(crate) async fn append(context: &Context, args: &AppendArgs) -> CommandResult {
+    let prefix = args.prefix.bytes()?;
+    let value = value_from(&args.value, args.encoding.encoding())?;
+    let (keyspace, session) = context.keyspace(&args.prefix.keyspace).await?;
+
+    let mut append = keyspace.append(&prefix, value);
+    if let Some(ttl) = args.ttl {
+        append = append.expires_in(ttl);
+    }
+    let appended = append.await.or_fail(format!("cannot append to {}", args.prefix.describe()))?;
+    session.save()?;
+
+    let mut json = json!({"version": appended.version, "receipt": receipt_json(&appended.receipt)});
+    key_fields(&mut json, &appended.key);
+    let exit = context.show(json, format!("{}\n", show_key(&appended.key)))?;
+    context.show_write_receipt(&appended.receipt);
+    Ok(exit)
 }
 
 /// Extends the expiry of a key. Exits with code 3 if the key has no value.
@@ -157,14 +181,14 @@ fn show(
         }
         WriteOutcome::ConditionFailed { current } => {
             let state = match current {
-                _ if verb == Verb::Increment => "would be below --at-least".to_owned(),
+                _ if verb == Verb::Increment => "would be outside its bounds".to_owned(),
                 Some(version) => format!("has a value of version {}", version.0),
                 None => "has no value".to_owned(),
             };
             note(format!("the condition does not hold: {subject} {state}; nothing was changed"));
         }
-        // The client reports these outcomes as errors.
-        WriteOutcome::NotIncremented { .. } | WriteOutcome::TooManySiblings => {}
+        // The client reports the other outcomes of these writes as errors.
+        _ => {}
     }
 
     context.show_write_receipt(&written.receipt);
@@ -198,6 +222,9 @@ fn as_json(written: &WriteResult) -> Value {
         // The value is a string, as in the output of `fulcrum get`.
         WriteOutcome::Incremented { value, .. } => json["value"] = value.to_string().into(),
         _ => {}
+    }
+    if written.expires_at_ms > 0 {
+        json["expires_at_ms"] = written.expires_at_ms.into();
     }
     json
 }

@@ -1,13 +1,18 @@
 //! Selects what `scan` and `export` read: the current values, or a snapshot.
 
-use super::{Context, scan_at_levels};
+use super::scan_at_levels;
 use crate::args::ReadArgs;
 use crate::exit::{CliError, OrFail};
-use fulcrum_client::{Keyspace, Range, Scan, Snapshot, WatchToken};
+use fulcrum_client::{Client, Keyspace, Range, Scan, Snapshot, WatchToken};
 use fulcrum_types::SnapshotToken;
+use std::time::Duration;
+
+/// How long a command waits for the end of the snapshot that a router has taken for its scan.
+const END_WITHIN: Duration = Duration::from_millis(500);
 
 /// A keyspace, and its snapshot if the command has `--snapshot`.
 pub struct ScanSource<'a> {
+    client: &'a Client,
     keyspace: &'a Keyspace,
     snapshot: Option<Snapshot>,
 }
@@ -15,21 +20,20 @@ pub struct ScanSource<'a> {
 impl<'a> ScanSource<'a> {
     /// Takes the snapshot, if one is wanted. A command that prints its watch token must keep the history.
     pub async fn open(
-        context: &Context,
+        client: &'a Client,
         keyspace: &'a Keyspace,
         wants_snapshot: bool,
         keeps_history: bool,
     ) -> Result<Self, CliError> {
         if !wants_snapshot {
-            return Ok(Self { keyspace, snapshot: None });
+            return Ok(Self { client, keyspace, snapshot: None });
         }
 
         let what = format!("cannot take a snapshot of '{}'", keyspace.name());
-        let client = context.client().await?;
         let names = [keyspace.name()];
         let snapshot =
             if keeps_history { client.snapshot_with_history(names).await } else { client.snapshot(names).await };
-        Ok(Self { keyspace, snapshot: Some(snapshot.or_fail(what)?) })
+        Ok(Self { client, keyspace, snapshot: Some(snapshot.or_fail(what)?) })
     }
 
     /// Returns the scan of a range.
@@ -47,10 +51,11 @@ impl<'a> ScanSource<'a> {
         Some(WatchToken::after(&snapshot, snapshot.groups.keys().copied()))
     }
 
-    /// Releases the snapshot. If the process exits without this call, the snapshot expires within 60 s.
+    /// Releases the snapshot, also one that a router has taken for a scan. Without this call, it has to expire.
     pub async fn close(self) {
         if let Some(snapshot) = self.snapshot {
             snapshot.end().await;
         }
+        let _ = tokio::time::timeout(END_WITHIN, self.client.await_background_calls()).await;
     }
 }

@@ -5,9 +5,10 @@ use crate::args::GetArgs;
 use crate::render::{Paint, Table};
 use clap::{Args, FromArgMatches};
 use fastrand::Rng;
-use fulcrum_client::{IntoBytes, Partition};
+use fulcrum_client::{Float, IntoBytes, Partition, Timestamp, Uuid};
 use fulcrum_cluster::limits::MAX_KEY_BYTES;
 use std::process::Command;
+use std::time::{Duration, UNIX_EPOCH};
 
 /// Text that means something to a shell, a parser or a table. Semicolons separate the pieces.
 const PIECES: &str = "a;7;-;--;-h;-1; ;  ; = ;';\";b\";\\;\\n;\\x41;\\u0041;(;);(7);(\"a\");({;{;};\
@@ -21,7 +22,11 @@ fn odd_text(rng: &mut Rng) -> String {
 }
 
 fn odd_key(rng: &mut Rng) -> Bytes {
-    let tuple = (odd_text(rng), Partition(odd_text(rng)), rng.i64(..), [rng.u8(..)]).into_bytes();
+    let float = Float::new(f64::from_bits(rng.u64(..))).or(Float::new(f64::INFINITY)).unwrap();
+    let id = Uuid(rng.u128(..).to_be_bytes());
+    let time = Timestamp::new(UNIX_EPOCH + Duration::from_micros(rng.u64(..1 << 57))).unwrap();
+    let tuple =
+        (odd_text(rng), Partition(odd_text(rng)), rng.i64(..), [rng.u8(..)], float, rng.bool(), id, time).into_bytes();
     match rng.u8(..10) {
         0 => tuple,
         1 => (odd_text(rng),).into_bytes(),

@@ -99,12 +99,16 @@ impl<'a> Fields<'a> {
     /// Returns the text of a field for a key.
     fn key_text(&self, name: &str) -> anyhow::Result<String> {
         let value = self.get(name)?;
-        if value.get().starts_with(|first: char| matches!(first, '"' | '-' | '0'..='9')) {
+        if value.get().starts_with(|first: char| matches!(first, '"' | '-' | '0'..='9' | 't' | 'f')) {
             return value_text(value);
         }
         let inner = Fields::of(value).and_then(|fields| fields.0.into_iter().next());
         let remedy = inner.map(|(inner, _)| format!("; name a nested field, such as <{name}.{inner}>"));
-        bail!("the key in {name:?} is {:.40}, neither a string nor a number{}", value.get(), remedy.unwrap_or_default())
+        bail!(
+            "the key in {name:?} is {:.40}, neither a string, a number nor a boolean{}",
+            value.get(),
+            remedy.unwrap_or_default()
+        )
     }
 }
 
@@ -213,6 +217,8 @@ mod tests {
             parse_by_name(line.as_bytes(), &KeyTemplate::of_field(key), value).map(|record| [record.key, record.value])
         };
         assert_eq!(read("id", None).unwrap(), ["123456789012345678901", line]);
+        let flag = parse_by_name(br#"{"on":false}"#, &KeyTemplate::parse(r#"("<on>"::bool)"#).unwrap(), None);
+        assert_eq!(flag.unwrap().key, fulcrum_client::IntoBytes::into_bytes((false,)));
         assert_eq!(read("name", Some("z")).unwrap(), ["é", "1.10"]);
         for (key, value, why) in [("none", None, "neither"), ("two", None, "duplicate"), ("id", Some("x"), "no field")]
         {

@@ -4,9 +4,11 @@
 //! | --- | --- |
 //! | `user/<_id.$oid>` | `user/50b5` |
 //! | `("order", {"<customer>"}, <id>)` | `("order", {"ada"}, 7)` |
+//! | `("score", "<points>"::float)` | `("score", "9.5"::float)` |
 //!
-//! In a tuple, a field is text between quotes, and an integer elsewhere. The data never decides the type, because
-//! one column would then give parts of both types. Angle brackets leave the braces to partition keys.
+//! In a tuple, a field without quotes is an integer. One between quotes is text, unless a type follows. The data never
+//! decides the type, because one column would then give parts of several types.
+//! Angle brackets leave the braces to partition keys.
 
 use crate::key::parse_tuple;
 use anyhow::{Context, anyhow, bail};
@@ -62,10 +64,19 @@ impl KeyTemplate {
         }
 
         let template = KeyTemplate { fields, suffix: text + rest, is_tuple };
-        template.fill(|_| Ok("0")).map_err(|_| {
-            anyhow!(r#"not a tuple such as ("order", {{"<customer>"}}, <id>), with at most one part in braces"#)
-        })?;
+        if is_tuple && parse_tuple(&template.sample()).is_err() {
+            bail!(
+                r#"not a tuple such as ("order", {{"<customer>"}}, <id>, "<at>"::time), with at most one part in braces"#
+            );
+        }
         Ok(template)
+    }
+
+    /// Returns the template with 0 in each field. It omits the types, because no text is valid for all of them.
+    fn sample(&self) -> String {
+        let texts: Vec<&str> = self.fields.iter().map(|field| field.prefix.as_str()).chain([&*self.suffix]).collect();
+        let types = ["float", "bool", "uuid", "time"];
+        types.iter().fold(texts.join("0"), |text, name| text.replace(&format!("\"::{name}"), "\""))
     }
 
     /// Returns the template `<name>`.
@@ -107,7 +118,7 @@ impl KeyTemplate {
             if *is_integer && !text.parse().is_ok_and(|number: i64| number.to_string() == text) {
                 bail!(
                     "{name:?} is \"{text:.40}\", but the key needs an integer of 64 bits without leading zeros; for \
-                     text, put quotes around its angle brackets in --key"
+                     text, put quotes around its angle brackets in --key; for a float, also add ::float after them"
                 );
             }
             is_empty &= text.is_empty();
@@ -146,7 +157,7 @@ fn is_number(name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fulcrum_client::{IntoBytes, Partition};
+    use fulcrum_client::{Float, IntoBytes, Partition, Timestamp, Uuid};
 
     /// Fills the template with a row in which each field contains its name.
     fn key(template: &str) -> anyhow::Result<Vec<u8>> {
@@ -163,6 +174,19 @@ mod tests {
         let expected = ("o\"", Partition("ada"), -7, "v-7", "\\", 10).into_bytes();
         assert_eq!(key(r#"("o\"", {"<ada>"}, <-7>, "v-<7>", "\\", <10>)"#).unwrap(), expected);
         assert!(key("(<9>)").unwrap() < key("(<10>)").unwrap());
+    }
+
+    #[test]
+    fn a_type_after_the_quotes_converts_a_field() {
+        let id = "0194b6a0-5c00-7000-8000-00000000002a";
+        let template = format!(r#"({{"<{id}>"::uuid}}, "<10>"::float, "<t>"::bool, "<1970-01-01>T00:00:00Z"::time)"#);
+        let time = Timestamp::new(std::time::UNIX_EPOCH).unwrap();
+        let expected = (Partition(id.parse::<Uuid>().unwrap()), Float::new(10.0).unwrap(), true, time);
+        assert_eq!(key(&template).unwrap(), expected.into_bytes());
+        assert!(key(r#"("<2027-01-31 12:00:00>"::time)"#).unwrap_err().to_string().contains("a zone"));
+        for template in [r#"("<a>"::date)"#, "(<a>::float)"] {
+            assert!(KeyTemplate::parse(template).unwrap_err().to_string().contains("not a tuple"), "{template}");
+        }
     }
 
     #[test]

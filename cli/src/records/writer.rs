@@ -5,8 +5,6 @@ use super::{Format, KeyValueRecord, csv_file, json_lines, tsv};
 use flate2::{Compression, write::GzEncoder};
 use std::io::{self, BufWriter, Write};
 
-const BUFFER_BYTES: usize = 64 * 1024;
-
 enum Sink {
     Plain(BufWriter<Box<dyn Write + Send>>),
     Gzip(GzEncoder<BufWriter<Box<dyn Write + Send>>>),
@@ -23,8 +21,8 @@ pub struct RecordWriter {
 
 impl RecordWriter {
     /// Creates a writer for this output.
-    pub fn new(output: Box<dyn Write + Send>, format: Format, gzip: bool) -> Self {
-        let output = BufWriter::with_capacity(BUFFER_BYTES, output);
+    pub fn new(output: Box<dyn Write + Send>, format: Format, gzip: bool, buffer_bytes: usize) -> Self {
+        let output = BufWriter::with_capacity(buffer_bytes, output);
         let sink = if gzip { Sink::Gzip(GzEncoder::new(output, Compression::default())) } else { Sink::Plain(output) };
         RecordWriter { sink, format, line: Vec::new(), has_begun: false }
     }
@@ -87,7 +85,7 @@ mod tests {
     fn written(records: &[KeyValueRecord], format: &str, gzip: bool) -> Vec<u8> {
         let file = SharedBuffer::default();
         let mut writer =
-            RecordWriter::new(Box::new(file.clone()), clap::ValueEnum::from_str(format, false).unwrap(), gzip);
+            RecordWriter::new(Box::new(file.clone()), clap::ValueEnum::from_str(format, false).unwrap(), gzip, 64);
         records.iter().for_each(|record| writer.write(record).unwrap());
         writer.finish().unwrap();
         file.0.lock().unwrap().clone()

@@ -20,6 +20,7 @@ fn typical_commands_work_and_data_survives_a_kill() {
     levels_and_sessions(&dev, folder.path());
     watches(&dev);
     transactions(&dev);
+    feeds_and_bounds(&dev);
     let exported = files(&dev, folder.path());
     status_and_failovers(&dev);
     a_small_benchmark(&dev);
@@ -187,6 +188,22 @@ fn watches(dev: &DevProcess) {
     let arguments = ["watch", "users", "--progress", "--for", "60s", "--router", &dev.router];
     let unread = Command::new(FULCRUM).args(arguments).stdout(writer).output().unwrap();
     assert!(unread.status.success() && unread.stderr.is_empty(), "it must end without a token: {unread:?}");
+}
+
+fn feeds_and_bounds(dev: &DevProcess) {
+    let feed = r#"("posts", {"lobby"})"#;
+    let first = dev.ok(&["append", "users", feed, "hello"]);
+    let second = dev.ok(&["txn", "run", "-e", "put users posted 2", "-e", &format!("append users '{feed}' again")]);
+    assert!(first.starts_with(r#"("posts", {"lobby"}, "#) && first < second, "{first} {second}");
+    assert_eq!([first, second].map(|key| dev.ok(&["get", "users", key.trim()])), ["hello\n", "again\n"]);
+
+    let take = ["increment", "users", "calls", "--at-most", "1", "--ttl", "1h"];
+    assert!(dev.json(&take)["expires_at_ms"].as_u64() > Some(0));
+    assert_eq!(dev.exit(&take), Some(4));
+    dev.ok(&["delete-range", "users", "--prefix", feed, "--yes"]);
+    for key in ["posted", "calls"] {
+        dev.ok(&["delete", "users", key]);
+    }
 }
 
 fn transactions(dev: &DevProcess) {

@@ -5,6 +5,7 @@ use crate::support::text;
 use fulcrum_client::{Certificate, Client, Config, Keyspace, KeyspaceSpec};
 use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
 use fulcrum_types::{GroupId, Level, NodeId};
+use futures::StreamExt;
 use std::process::{Command, Output};
 use std::time::Duration;
 
@@ -191,6 +192,7 @@ async fn a_replay_that_cannot_be_verified_needs_an_option() {
     world.put("key", "1").await;
     let primary = world.silence_primary().await;
     world.keyspace.increment("key", 1).await.expect("the primary's lease is still valid");
+    world.keyspace.append_many("{feed}", ["a", "b"], None).await.expect("the primary's lease is still valid");
     world.leader(Some(primary)).await;
     world.cluster.crash_node(primary).await;
 
@@ -210,7 +212,7 @@ async fn a_replay_that_cannot_be_verified_needs_an_option() {
     world.cluster.restart_node(primary).await.unwrap();
     world.certificate().await;
     for _ in 0..TRIES {
-        if world.reported(&[]).await["unverified"] == 1 {
+        if world.reported(&[]).await["unverified"] == 2 {
             break;
         }
         world.put("other", "advances the time of the group").await;
@@ -218,5 +220,7 @@ async fn a_replay_that_cannot_be_verified_needs_an_option() {
     }
     let expired = world.replay(&["--yes"]).await;
     assert!(expired.status.code() == Some(1) && text(&expired.stdout).contains("--unverified"), "{expired:?}");
-    assert_eq!(world.reported(&["--yes", "--unverified"]).await["put"], 1);
+    assert_eq!(world.reported(&["--yes", "--unverified"]).await["put"], 2);
+    let appended = world.keyspace.follow("{feed}", "").take(2).map(|row| row.unwrap().value.value);
+    assert_eq!(appended.collect::<Vec<_>>().await, ["a", "b"]);
 }

@@ -101,6 +101,8 @@ fn weaken_recommends_the_weakest_tested_level_of_each_keyspace() {
     assert_eq!(column("passed"), ["linearizable", "eventual", "linearizable", "eventual"], "{result}");
     assert_eq!(column("failed"), [json!("eventual"), Value::Null, Value::Null, Value::Null]);
     assert_eq!(column("saves")[1]["scan_ms"], json!([0, 10, 20]));
+    assert_eq!(column("mirror_saves")[0], Value::Null);
+    assert_eq!(column("mirror_saves")[1]["scan_ms"], json!([0.3, 10.3, 20.3]));
     assert!(column("note")[0].as_str().unwrap().contains("`session` was not tested"), "{result}");
     assert!(column("note")[2].as_str().unwrap().contains("nothing was tested"), "{result}");
     let output = std::fs::read_to_string(column("output")[0]["file"].as_str().unwrap()).unwrap();

@@ -17,6 +17,7 @@
 //! | [`bank`] | transfers are applied completely and once, and the total is constant | Jepsen's bank workload |
 //! | [`snapshots`] | a snapshot shows one cut, with all earlier writes and whole transactions | Fulcrum's cuts |
 //! | [`whole_reads`] | a batch or scan has one moment, and each key is linearizable | Fulcrum's whole reads |
+//! | [`mirrors`] | a mirror states a true age, shows its client's writes, and never goes back | Fulcrum's mirrors |
 //!
 //! A [`History`] covers one keyspace. A [`TransactionHistory`] covers the transactions over all keyspaces. To these
 //! checkers, an expired key looks like a lost write. Only the simulation's check `serial_order` supports expiry.
@@ -44,6 +45,7 @@ pub mod bank;
 pub mod durability;
 pub mod epochs;
 pub mod linearizability;
+pub mod mirrors;
 pub mod receipts;
 pub mod serializability;
 pub mod sessions;

@@ -1,6 +1,7 @@
 //! Results of the demo: whether every guarantee was kept, as text and as JSON.
 
 use super::RECOVER_WITHIN;
+use super::mirror::MirrorReads;
 use super::story::{COLUMNS, Story};
 use crate::checked_load::judge::Check;
 use crate::tradeoff::Matrix;
@@ -14,6 +15,7 @@ const WRAP_INDENT: usize = 6;
 pub struct DemoResults {
     pub(super) seed: u64,
     pub(super) matrix: Matrix,
+    pub(super) mirror: MirrorReads,
     /// Number of reads and writes of the load.
     pub(super) operations: usize,
     /// Number of the bank's transfers.
@@ -97,6 +99,7 @@ impl DemoResults {
             "holds": self.holds(),
             "problems": self.problems(),
             "tradeoff": self.matrix,
+            "mirror": self.mirror,
             "operations": self.operations,
             "transfers": self.transfers,
             "acknowledged_writes_lost": self.lost,
@@ -130,6 +133,7 @@ mod tests {
             let mut results = DemoResults {
                 seed: u64::MAX,
                 matrix: Matrix { round_trips_ms: [].into(), modes: Vec::new() },
+                mirror: MirrorReads::default(),
                 operations: 1,
                 transfers: 1,
                 lost: 0,

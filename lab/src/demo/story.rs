@@ -37,7 +37,7 @@ impl Story {
 
     /// Prints the heading of a step: its number, name and description.
     pub(super) fn step(self, number: u32, name: &str, description: &str) {
-        self.line(&self.paint.bold(&format!("{number}/3 {name:<6}")), description);
+        self.line(&self.paint.bold(&format!("{number}/4 {name:<6}")), description);
     }
 
     /// Prints an event with the time since `began`.

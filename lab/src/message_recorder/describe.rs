@@ -70,7 +70,8 @@ fn mutation_suffix(mutation: &Mutation) -> String {
         Mutation::Put { value, .. } | Mutation::PutUntil { value, .. } | Mutation::PutKeepingExpiry { value } => {
             format!(" = {}", truncated(value))
         }
-        Mutation::Increment { by, .. } => format!(" {by:+}"),
+        Mutation::Append { value, .. } => format!(" appended {}", truncated(value)),
+        Mutation::Increment { by, .. } | Mutation::IncrementUpTo { by, .. } => format!(" {by:+}"),
         Mutation::Delete => " deleted".to_owned(),
         Mutation::Renew { .. } => " renewed".to_owned(),
     }
@@ -282,7 +283,9 @@ pub(super) fn response(result: &Result<Answered, RequestError>) -> Content {
         }
         Ok(Answer::Written(results)) => match results.first().map(|result| result.as_deref()) {
             Some(Err(failure)) => return error(failure),
-            Some(Ok([WriteOutcome::ConditionFailed { .. }, ..])) => "condition failed".to_owned(),
+            Some(Ok([WriteOutcome::ConditionFailed { .. } | WriteOutcome::RefusedUntil { .. }, ..])) => {
+                "condition failed".to_owned()
+            }
             _ => "ok".to_owned(),
         },
         Ok(Answer::Transaction(TransactionAnswer::Observations(read))) => {

@@ -40,6 +40,8 @@ pub struct ModeFigures {
     pub write: Latency,
     /// One element for each level that the mode offers.
     pub reads: Vec<ReadFigures>,
+    /// `None` if the mode has no mirrors.
+    pub mirror: Option<MirrorFigures>,
     /// The level that the near and the far client get if they accept all levels, with a latency target of 20 ms.
     pub levels_within_target: [&'static str; 2],
     /// Median number of replicas that had a write when it was acknowledged.
@@ -75,6 +77,16 @@ pub struct ReadFigures {
     pub stale: bool,
 }
 
+/// The reads of a mirror.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct MirrorFigures {
+    /// Latency of a get.
+    #[serde(flatten)]
+    pub latency: Latency,
+    /// Whether the near client's mirror answered, with `if_unreachable`, while zone a was cut off.
+    pub answers_when_cut_off: bool,
+}
+
 /// Compares the epochs of two acknowledged writes: one from before a fault, and the first after `failed_over`.
 pub(super) fn writes_during_fault(samples: &[Sample], failed_over: Instant) -> Writes {
     let old_epoch = acknowledged(samples).next().map(|write| write.receipt.epoch);
@@ -104,6 +116,7 @@ impl ModeFigures {
             mode: predicted.mode,
             write: latency(None),
             reads: reads.collect(),
+            mirror: None,
             levels_within_target: within_target.map(Level::name),
             copies: median(acknowledged(near).map(|write| write.receipt.acknowledged_by.len())),
             transactions,
@@ -147,7 +160,7 @@ fn median_ms(samples: &[Sample], level: Option<Level>) -> Option<f64> {
     median(successful.map(|sample| sample.took)).map(|took| (took.as_micros() / 100) as f64 / 10.0)
 }
 
-fn median<T: Ord>(values: impl Iterator<Item = T>) -> Option<T> {
+pub(super) fn median<T: Ord>(values: impl Iterator<Item = T>) -> Option<T> {
     let mut values: Vec<T> = values.collect();
     values.sort_unstable();
     let middle = values.len() / 2;

@@ -9,12 +9,13 @@ use fulcrum_advice::table::{Cell, MODES, ModeTable, Row, Section};
 use fulcrum_advice::{CutOff, Request};
 use fulcrum_terminal::{Paint, Table};
 
-const NOTES: [&str; 5] = [
+const NOTES: [&str; 6] = [
     "(83): predicted by `fulcrum advise`; for a measured fault, only if it differs.",
     "sync serves linearizable reads in c, unless their key is being written.",
     "if weak: only reads below linearizable (lin) can miss the other client's write.",
     "failover: writes pause until another replica is the primary.",
     "bounded is 500 ms, and 10 s in leaderless, whose quorums are 1 here.",
+    "mirror: a copy in the client, at most 1 s old unless its receipt says otherwise.",
 ];
 /// Above this median of a read within one zone, the table warns that the machine was busy.
 const BUSY_ABOVE_MS: f64 = 10.0;
@@ -92,6 +93,10 @@ fn latency_section(columns: &[&ModeFigures], zone: Zone) -> Section {
     };
 
     let mut rows = Vec::from(Request::ALL.map(|request| Row::of(request, columns, |figures| cell(figures, request))));
+    rows.push(Row::of("mirror read", columns, |figures| {
+        let ms = figures.mirror.and_then(|mirror| if is_far { mirror.latency.far_ms } else { mirror.latency.near_ms });
+        ms.map_or(Cell::feature(false), |ms| Cell { ms: Some(ms), ..Cell::plain(format!("{ms:.3}")) })
+    }));
     rows.push(Row::of("best level in 20 ms", columns, |figures| {
         Cell::plain(figures.levels_within_target[usize::from(is_far)].replace("linearizable", "lin"))
     }));
@@ -116,6 +121,9 @@ fn partition_section(columns: &[&ModeFigures]) -> Section {
         row("writes in c", |effects| Cell::writes(effects.outside)),
         row("lost writes", |effects| Cell::anomaly(effects.loses_writes)),
         row("conflicting values", |effects| Cell::anomaly(effects.conflicts)),
+        Row::of("mirror reads in a", columns, |figures| {
+            Cell::feature(figures.mirror.is_some_and(|mirror| mirror.answers_when_cut_off))
+        }),
     ];
     Section { title: "zone a is cut off".to_owned(), rows }
 }

@@ -6,7 +6,7 @@ use fulcrum_api::wire::status::{error_from_status, error_to_status};
 use fulcrum_api::wire::v1;
 use fulcrum_cluster::Keyspace;
 use fulcrum_cluster::limits::MAX_MESSAGE_BYTES;
-use fulcrum_types::RequestError;
+use fulcrum_types::{GroupId, RequestError};
 use http::uri::PathAndQuery;
 use prost::Message;
 use std::sync::Arc;
@@ -50,11 +50,26 @@ impl Call {
         }
     }
 
-    /// Each write must pass its receipts to this method before its response leaves.
-    pub(super) fn record_write(&self, receipts: &[v1::Receipt]) {
+    /// Like [`Self::keyspace`], before a write. A mirror can get the change before the writer gets its response.
+    pub(super) fn begin_write(&self, name: &str) -> Option<Arc<Keyspace>> {
         if self.caller == Caller::Setup {
-            receipts.iter().for_each(|receipt| self.state.setup_writes.record(receipt));
+            self.state.mirrors.record_setup_write(name);
         }
+        self.keyspace(name)
+    }
+
+    /// Each write must pass its receipts to this method before its response leaves.
+    pub(super) async fn record_write(&self, receipts: &[v1::Receipt]) {
+        if self.caller == Caller::Program {
+            return;
+        }
+        let map = self.state.map();
+        let mut keyspaces = Vec::new();
+        for receipt in receipts {
+            self.state.setup_writes.record(receipt);
+            keyspaces.extend(map.keyspace_of(GroupId(receipt.group)).map(|keyspace| keyspace.name.clone()));
+        }
+        self.state.mirrors.catch_up(&keyspaces).await;
     }
 
     /// This call with the deadline of an operation of a pipeline.

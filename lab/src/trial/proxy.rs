@@ -38,9 +38,9 @@ use tonic::{Request, Response, Status, Streaming};
 /// Pause after a failed accept, for example while the process has no free file descriptor.
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(100);
 /// The methods that the proxy decodes, without their package. It never touches the calls that manage keyspaces.
-const INTERCEPTED: &str = "Kv/Get Kv/Put Kv/Delete Kv/Increment Kv/BatchGet Kv/BatchWrite Kv/WriteLock Kv/Scan \
-                           Kv/DeleteRange Kv/Watch Kv/Pipeline Transactions/Commit Transactions/GetOutcome \
-                           Transactions/Pipeline";
+const INTERCEPTED: &str = "Kv/Get Kv/Put Kv/Delete Kv/Increment Kv/Append Kv/BatchGet Kv/BatchWrite Kv/WriteLock \
+                           Kv/Scan Kv/DeleteRange Kv/Watch Kv/Mirror Kv/Pipeline Transactions/Commit \
+                           Transactions/GetOutcome Transactions/Pipeline";
 
 type Messages = BoxStream<'static, Result<Bytes, Status>>;
 
@@ -89,9 +89,11 @@ impl Call {
             "Kv/Watch" => return self.watch(decode(request)?).await,
             "Kv/Get" => self.get(decode(request)?).await.map(encode),
             "Kv/BatchGet" => self.batch_get(decode(request)?).await.map(encode),
+            "Kv/Mirror" => self.mirror(decode(request)?).await.map(encode),
             "Kv/Put" => self.put(decode(request)?).await.map(encode),
             "Kv/Delete" => self.delete(decode(request)?).await.map(encode),
             "Kv/Increment" => self.increment(decode(request)?).await.map(encode),
+            "Kv/Append" => self.append(decode(request)?).await.map(encode),
             "Kv/BatchWrite" => self.batch_write(decode(request)?).await.map(encode),
             "Kv/WriteLock" => self.write_lock(decode(request)?).await.map(encode),
             "Transactions/Commit" => self.commit(decode(request)?).await.map(encode),
@@ -108,7 +110,8 @@ impl Call {
                 Some(
                     Op::Put(v1::PutRequest { key, .. })
                     | Op::Delete(v1::DeleteRequest { key, .. })
-                    | Op::Increment(v1::IncrementRequest { key, .. }),
+                    | Op::Increment(v1::IncrementRequest { key, .. })
+                    | Op::Append(v1::AppendRequest { prefix: key, .. }),
                 ) => (0, Some(key.clone())),
                 _ => (number, None),
             };
@@ -134,6 +137,7 @@ impl Call {
             Op::Put(request) => self.put(request).await.map(Answer::Write),
             Op::Delete(request) => self.delete(request).await.map(Answer::Write),
             Op::Increment(request) => self.increment(request).await.map(Answer::Write),
+            Op::Append(request) => self.append(request).await.map(Answer::Write),
             Op::BatchWrite(request) => self.batch_write(request).await.map(Answer::BatchWrite),
             Op::WriteLock(request) => self.write_lock(request).await.map(Answer::Write),
         }
@@ -179,12 +183,16 @@ impl Call {
     }
 
     async fn delete_range(self, request: v1::DeleteRangeRequest) -> Result<Messages, Status> {
+        if self.caller == Caller::Setup {
+            self.state.mirrors.record_setup_write(&request.keyspace);
+        }
         let pages = self.open("Kv/DeleteRange", &request).await?;
-        let pass = move |page: Bytes| {
-            self.record_write(&decode::<v1::DeleteRangeProgress>(page.clone())?.receipts);
-            Ok(page)
+        let pass = |call: Self, page: Bytes| async move {
+            let progress: v1::DeleteRangeProgress = decode(page.clone())?;
+            call.record_write(&progress.receipts).await;
+            Ok::<_, Status>(page)
         };
-        Ok(pages.map(move |page| page.and_then(&pass)).boxed())
+        Ok(pages.and_then(move |page| pass(self.clone(), page)).boxed())
     }
 
     /// Breaks a watch just before a change. A program that resumes without its token misses that change.

@@ -7,8 +7,8 @@ use crate::checked_load::whole_reads::WholeReads;
 use bytes::Bytes;
 use fulcrum_checker::{Call, ClientLog, History, ObservedValue, Outcome, ValueId};
 use fulcrum_checker::{epochs, linearizability, receipts, sessions, staleness};
-use fulcrum_client::{Error, Keyspace, KeyspaceSpec, Range, Session, WatchEvent};
-use fulcrum_types::{ClientId, Fsync, GroupId, Index, Mode, Receipt, RequestError, Role};
+use fulcrum_client::{Error, Keyspace, KeyspaceSpec, Mirror, Range, Session, WatchEvent};
+use fulcrum_types::{ClientId, Fsync, GroupId, Index, Mode, Receipt, RequestError, Role, StalenessBasis};
 use futures::{StreamExt, TryStreamExt};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -465,6 +465,84 @@ async fn a_seed_repeats_its_choices_and_a_calm_trial_has_no_event() {
         lost.push(events);
         let saved = savings(&keyspaces["shop"].keyspace, Level::Session, [30, 80, 60].map(Duration::from_millis));
         assert_eq!(saved, Some(Savings { get_ms: [0; 3], scan_ms: [0, 30, 80] }));
+        let saved = mirror_savings(&keyspaces["shop"].keyspace, [30, 80, 60].map(Duration::from_millis));
+        assert_eq!(saved, Some(MirrorSavings { get_ms: [0.3; 3], scan_ms: [0.3, 30.3, 80.3] }));
     }
     assert!(lost[0].len() == 5 && lost[0] == lost[1] && lost[2].is_empty(), "{lost:?}");
+}
+
+/// Writes the flag through another client, and returns how long the mirror lacks it. Checks each receipt.
+async fn lag_of(mirror: &Mirror, writer: &Keyspace, value: &'static str, max_stale: Duration) -> Duration {
+    writer.put("flag", value).await.unwrap();
+    let acknowledged = Instant::now();
+    loop {
+        let lag = acknowledged.elapsed();
+        let got = mirror.get("flag").await.unwrap();
+        if got.value.is_some_and(|found| found.value == value) {
+            return lag;
+        }
+        assert_eq!((got.receipt.basis, got.receipt.achieved), (StalenessBasis::Mirror, Level::Bounded(max_stale)));
+        assert!((lag..=max_stale).contains(&got.receipt.staleness.unwrap()), "{lag:?} {:?}", got.receipt);
+        sleep(Duration::from_millis(20)).await;
+    }
+}
+
+#[fulcrum_sim_hosts::test]
+#[ignore = "slow"]
+async fn a_mirror_is_as_stale_as_its_bound_allows_and_its_receipts_are_true() {
+    // The second bound exceeds the time limit of a mirror's call.
+    for (kinds, mode, seconds) in
+        [(&EventKind::DEFAULT[..], "sync", 2), (&EventKind::DEFAULT, "async", 4), (&[], "sync", 2)]
+    {
+        let (trial, client) = start(kinds).await;
+        let shop = create(&client, "shop", mode).await;
+        let writer = trial.direct_client().keyspace("shop");
+        let max_stale = Duration::from_secs(seconds);
+        let mirror = shop.mirror("flag", max_stale).await.unwrap();
+        for value in ["1", "2"] {
+            let lag = lag_of(&mirror, &writer, value, max_stale).await;
+            assert_eq!(lag > max_stale - Duration::from_secs(1), !kinds.is_empty(), "{mode} {lag:?}");
+            sleep(Duration::from_secs(1)).await;
+            let got = mirror.get("flag").await.unwrap();
+            assert_eq!((got.receipt.basis, got.value.unwrap().value), (StalenessBasis::Mirror, value.into()));
+        }
+        let events = trial.state.report().events.clone();
+        assert_eq!(events.len(), if kinds.is_empty() { 0 } else { 2 }, "{events:?}");
+        assert!(events.iter().all(|event| event.text.starts_with("a mirror got a change of `flag`")), "{events:?}");
+
+        shop.put("flag", "own").await.unwrap();
+        assert_eq!(mirror.get("flag").await.unwrap().value.unwrap().value, "own");
+        assert!(shop.mirror("flag", Duration::from_millis(999)).await.is_err());
+        trial.finish().await;
+    }
+}
+
+#[fulcrum_sim_hosts::test]
+#[ignore = "slow"]
+async fn no_mirror_misses_a_write_of_the_set_up() {
+    let (trial, client) = start(&[EventKind::StaleReads]).await;
+    let mirror = create(&client, "shop", "sync").await.mirror("flag", Duration::from_secs(60)).await.unwrap();
+    let setup = Client::new(Config::new(trial.setup_address().to_string())).unwrap();
+    let flag = async || mirror.get("flag").await.unwrap().value.map(|found| found.value);
+
+    setup.keyspace("shop").put("flag", "1").await.unwrap();
+    assert_eq!(flag().await, Some("1".into()));
+    assert!(setup.commit().put("shop", "flag", "2").await.unwrap().committed());
+    assert_eq!(flag().await, Some("2".into()));
+    assert_eq!(trial.state.report().count(EventKind::StaleReads), 0);
+
+    // The set-up ends a lag.
+    trial.direct_client().keyspace("shop").put("flag", "3").await.unwrap();
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(flag().await, Some("2".into()));
+    setup.keyspace("shop").delete_range(Range::prefix("flag")).await.unwrap();
+    assert_eq!(flag().await, None);
+
+    // It does not wait for a closed mirror.
+    sleep(Duration::from_millis(100)).await;
+    mirror.close();
+    let began = Instant::now();
+    setup.keyspace("shop").put("flag", "4").await.unwrap();
+    assert!(began.elapsed() < Duration::from_millis(200), "{:?}", began.elapsed());
+    trial.finish().await;
 }

@@ -60,7 +60,7 @@ pub(super) struct Write {
 
 impl Write {
     fn describe(&self) -> String {
-        let article = if self.operation == "increment" { "an" } else { "a" };
+        let article = if matches!(self.operation, "increment" | "append") { "an" } else { "a" };
         format!("{article} {} of `{}`", self.operation, show_key(&self.key))
     }
 
@@ -99,7 +99,7 @@ impl Call {
         id: Option<v1::IdempotencyKey>,
     ) -> Option<Write> {
         let identity = id.map(|id| fingerprint((id.client, id.sequence)));
-        let keyspace = self.keyspace(name)?;
+        let keyspace = self.begin_write(name)?;
         Some(Write { keyspace, key: key.clone(), operation, identity, has_increment: operation == "increment" })
     }
 
@@ -118,6 +118,11 @@ impl Call {
         self.write_key(write, "Kv/Increment", request).await
     }
 
+    pub(super) async fn append(&self, request: v1::AppendRequest) -> Result<v1::WriteResponse, RequestError> {
+        let write = self.write_of(&request.keyspace, &request.prefix, "append", request.idempotency);
+        self.write_key(write, "Kv/Append", request).await
+    }
+
     async fn write_key(
         &self,
         write: Option<Write>,
@@ -127,7 +132,9 @@ impl Call {
         let call = self.clone();
         let send = async move { call.send(method, &request).await }.boxed();
         let Some(write) = write else {
-            return send.await.inspect(|response: &v1::WriteResponse| self.record_write(response.receipt.as_slice()));
+            let response: v1::WriteResponse = send.await?;
+            self.record_write(response.receipt.as_slice()).await;
+            return Ok(response);
         };
         let pass_on = |is_first| match write.keyspace.options.mode {
             Mode::Leaderless if is_first => self.leaderless_write(&write, send).boxed(),
@@ -155,7 +162,7 @@ impl Call {
         }
         let response: v1::BatchWriteResponse =
             self.write(write.as_ref(), |_| self.send("Kv/BatchWrite", &request)).await?;
-        self.record_write(&response.receipts);
+        self.record_write(&response.receipts).await;
         Ok(response)
     }
 
@@ -185,7 +192,7 @@ impl Call {
         self.abort_first_attempt(id, &request)?;
 
         for write in &request.writes {
-            if let Some(keyspace) = self.keyspace(&write.keyspace) {
+            if let Some(keyspace) = self.begin_write(&write.keyspace) {
                 self.state.history(&keyspace).await;
             }
         }
@@ -193,7 +200,7 @@ impl Call {
         let write = first.and_then(|first| self.write_of(&first.keyspace, &first.write.as_ref()?.key, "commit", None));
         let write = write.map(|write| Write { identity: Some(fingerprint(id)), ..write });
         let response: v1::CommitResponse = self.write(write.as_ref(), send).await?;
-        self.record_write(&response.receipts);
+        self.record_write(&response.receipts).await;
         Ok(response)
     }
 

@@ -9,8 +9,36 @@ use std::collections::BTreeMap;
 
 /// Width of the longest severity, with the space after it.
 const INDENT: usize = 10;
-/// The kinds of problems that leave a group only the writes that add no data.
-const NO_SPACE: [&str; 2] = ["quota-exceeded", "disk-full"];
+
+/// What a problem means for this command. The API sends ids as text, and a newer router can know more of them.
+#[derive(PartialEq, Eq)]
+enum ProblemKind {
+    /// Its groups accept only the writes that add no data.
+    NoSpace,
+    Other,
+}
+
+impl ProblemKind {
+    fn from_wire(id: &str) -> Self {
+        match id {
+            "quota-exceeded" | "disk-full" => Self::NoSpace,
+            _ => Self::Other,
+        }
+    }
+}
+
+/// What the operator should do first about a problem.
+enum NextStep<'a> {
+    Run(&'a str),
+    /// The router suggests the command that is running, so only the runbook adds something.
+    ReadRunbook,
+}
+
+impl<'a> NextStep<'a> {
+    fn from_wire(command: &'a str) -> Self {
+        if command == "fulcrum status" { Self::ReadRunbook } else { Self::Run(command) }
+    }
+}
 
 /// Returns the severity of the worst problem.
 pub(super) fn result(status: &ClusterStatus) -> CheckResult {
@@ -50,16 +78,17 @@ pub(super) fn render(status: &ClusterStatus, paint: Paint, per_kind: usize) -> S
 /// Whether a quota or a full disk leaves a group only the writes that add no data.
 pub(super) fn rejects_data(status: &ClusterStatus, group: u64) -> bool {
     let mut problems = status.verdict.iter().flat_map(|verdict| &verdict.problems);
-    problems.any(|problem| NO_SPACE.contains(&&*problem.id) && problem.groups.contains(&group))
+    problems
+        .any(|problem| ProblemKind::from_wire(&problem.id) == ProblemKind::NoSpace && problem.groups.contains(&group))
 }
 
 /// Says what is wrong and what that means. The next steps follow on lines of their own.
 fn describe(problem: &Problem, paint: Paint) -> String {
     let Problem { severity, what, effect, command, runbook, .. } = problem;
     let severity = coloured(severity_from_wire(severity), &format!("{severity:INDENT$}"), paint);
-    let next = match command.as_str() {
-        "fulcrum status" => format!("See docs/runbooks/{runbook}.md"),
-        command => format!("Run `{command}`\n{:INDENT$}See docs/runbooks/{runbook}.md", ""),
+    let next = match NextStep::from_wire(command) {
+        NextStep::ReadRunbook => format!("See docs/runbooks/{runbook}.md"),
+        NextStep::Run(command) => format!("Run `{command}`\n{:INDENT$}See docs/runbooks/{runbook}.md", ""),
     };
     let text =
         format!("{severity}{} {effect}\n{:INDENT$}{}", paint.bold(&visible(what.as_bytes())), "", paint.dim(&next));

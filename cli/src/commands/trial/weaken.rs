@@ -5,7 +5,8 @@ use super::output::Output;
 use super::runner::{Run, Runner};
 use crate::exit::CliError;
 use crate::render::{Paint, Table, span};
-use fulcrum_lab::trial::{EventKind, Keyspaces, Savings, Usage, savings, weaker_levels};
+use fulcrum_advice::MIRROR_SUITS;
+use fulcrum_lab::trial::{EventKind, Keyspaces, MirrorSavings, Savings, Usage, mirror_savings, savings, weaker_levels};
 use fulcrum_lab::{Topology, Zone};
 use fulcrum_types::Level;
 use serde::Serialize;
@@ -50,6 +51,8 @@ struct Row {
     /// What limits the result.
     note: Option<String>,
     saves: Option<Savings>,
+    /// Only for a keyspace whose level allows any staleness.
+    mirror_saves: Option<MirrorSavings>,
 }
 
 fn as_text<S: serde::Serializer>(level: &Level, serializer: S) -> Result<S::Ok, S::Error> {
@@ -73,6 +76,9 @@ pub(super) async fn search(runner: &mut Runner<'_>, first: &Run) -> Result<Level
         row.lower(runner).await?;
         if row.passed != present {
             row.saves = savings(&usage.keyspace, row.passed, round_trips);
+        }
+        if matches!(row.passed, Level::Session | Level::Eventual) {
+            row.mirror_saves = mirror_savings(&usage.keyspace, round_trips);
         }
         rows.push(row);
     }
@@ -120,6 +126,7 @@ impl Row {
             output: None,
             note: None,
             saves: None,
+            mirror_saves: None,
         }
     }
 
@@ -196,19 +203,38 @@ impl Levels {
         details.extend(self.output.iter().map(|output| format!("All lowered levels together failed; {output}")));
 
         let mut text = format!("\n{}\n{details}", table.render(paint));
+        let mirrors = self.describe_mirrors();
+        if !self.commands.is_empty() || !mirrors.is_empty() {
+            let [a_b, a_c, b_c] = self.round_trips.map(span);
+            text += &format!(
+                "{mirrors}\nSavings are for clients in the zones a / b / c, with primaries in a (a-b {a_b}, a-c {a_c}, \
+                 b-c {b_c}).\n"
+            );
+        }
         if self.commands.is_empty() {
             return text + "No default level can be lowered with these tests.\n";
         }
-        let [a_b, a_c, b_c] = self.round_trips.map(span);
-        text += &format!(
-            "\nSavings are for clients in the zones a / b / c, with primaries in a (a-b {a_b}, a-c {a_c}, b-c {b_c}).\n\
-             In `sync`, a near backup already serves a linearizable get, unless its key is being written.\n{CAVEAT}\n\n"
-        );
+        text += "In `sync`, a near backup already serves a linearizable get, unless its key is being written.\n";
+        text += &format!("{CAVEAT}\n\n");
         text += match self.pass_together {
             Some(true) => "To apply these levels:\n",
             Some(false) => "These levels failed together, so apply only one of them:\n",
             None => "These levels were not tested together, so apply only one of them:\n",
         };
         self.commands.iter().fold(text, |text, command| text + &format!("  {}\n", paint.cyan(command)))
+    }
+
+    /// Returns a paragraph on what mirrors would save, or an empty text.
+    fn describe_mirrors(&self) -> String {
+        let line = |row: &Row| {
+            let MirrorSavings { get_ms, scan_ms } = row.mirror_saves?;
+            let [get, scan] = [get_ms, scan_ms].map(|[a, b, c]| format!("{a} / {b} / {c}"));
+            Some(format!("{}: a mirror would save {get} ms of a get, and {scan} ms of a scan\n", row.keyspace))
+        };
+        let lines: String = self.keyspaces.iter().filter_map(line).collect();
+        if lines.is_empty() {
+            return lines;
+        }
+        format!("\n{lines}A mirror serves reads from the memory of the program. {MIRROR_SUITS}\n")
     }
 }

@@ -106,13 +106,17 @@ async fn perform(txn: &Transaction, commands: &[ScriptCommand]) -> Result<ReadVa
                 Verb::PutKeepingExpiry(value) => txn.put(keyspace, key, value).keep_expiry(),
                 Verb::Delete => txn.delete(keyspace, key),
                 Verb::DeleteRange(bounds) => drop(txn.delete_range(keyspace, range_of(key, bounds)).await?),
-                Verb::Increment { by, ttl, at_least } => {
+                Verb::Append(value) => txn.append(keyspace, key, value),
+                Verb::Increment(fulcrum_types::Increment { by, ttl, at_least, at_most }) => {
                     let mut increment = txn.increment(keyspace, key, *by);
                     if let Some(ttl) = ttl {
                         increment.expires_in(*ttl);
                     }
                     if let Some(bound) = at_least {
                         increment.at_least(*bound);
+                    }
+                    if let Some(bound) = at_most {
+                        increment.at_most(*bound);
                     }
                 }
                 Verb::If(condition) => txn.only_if(keyspace, key, condition.clone()),
@@ -190,6 +194,10 @@ fn show(context: &Context, result: &TransactionResult<ReadValues>, values: Encod
         print(table.render(context.paint))?;
     }
 
+    for key in &result.appended_keys {
+        print(format!("{}\n", show_key(key)))?;
+    }
+
     let attempts = match result.attempts {
         1 => "at the first attempt".to_owned(),
         attempts => format!("at attempt {attempts}"),
@@ -226,6 +234,7 @@ fn as_json(result: &TransactionResult<ReadValues>, values: Encoding) -> Value {
         "reads": reads.iter().map(|read| read_json(read, values)).collect::<Vec<_>>(),
         "condition_failed": result.outcome.as_ref().err().map(failed_condition_json),
         "versions": result.versions,
+        "appended_keys": result.appended_keys.iter().map(|key| show_key(key)).collect::<Vec<_>>(),
         "attempts": result.attempts,
         "retries": result.retries,
         "rounds": result.rounds,
