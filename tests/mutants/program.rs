@@ -40,7 +40,7 @@ fn main() -> ExitCode {
     let arguments = Arguments::parse();
     quiet_panics();
     // The storage engine, the metadata crate and whole clusters have simulations of their own.
-    let bugs = planted::ALL.iter().filter(|bug| !["storage", "metadata", "cluster"].contains(&bug.part));
+    let bugs = planted::ALL.iter().filter(|bug| !["storage", "metadata", "cluster", "watches"].contains(&bug.part));
     let bugs = bugs.filter(|bug| arguments.only.as_ref().is_none_or(|part| bug.name.contains(part)));
 
     // A search can take minutes, so each result is printed at once.

@@ -6,6 +6,7 @@ import (
 	"context"
 	"fmt"
 	"log"
+	"math"
 	"math/rand/v2"
 	"os"
 	"strconv"
@@ -15,6 +16,7 @@ import (
 	"fulcrum.example/fulcrum"
 	"github.com/jackc/pgx/v5"
 	"github.com/redis/go-redis/v9"
+	"github.com/redis/rueidis"
 	etcd "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/concurrency"
 )
@@ -22,6 +24,12 @@ import (
 const (
 	batchSize = 10
 	scanRows  = 100
+	// The keys of the mirror, and of the client-side cache.
+	hotPrefix = "user00000000"
+	hotKeys   = 10_000
+	// One of this many calls of the mix is a put.
+	putEvery = 20
+	maxStale = 2 * time.Second
 )
 
 var (
@@ -31,6 +39,16 @@ var (
 )
 
 type calls map[string]func()
+
+// hotClient reads and writes the hot keys.
+type hotClient struct {
+	get, put func(key string)
+	getMany  func(keys []string)
+	close    func()
+}
+
+// openHot opens a mirror or cache. It exists only during its own calls, so that it does not slow the others.
+var openHot func(isTracked bool) hotClient
 
 type row struct{ key, value string }
 
@@ -71,14 +89,66 @@ func anyAccounts() (payer, payee string) {
 	return keys[rand.N(half)], keys[half+rand.N(half)]
 }
 
+// call returns a call on the hot keys, after it has read each once. Drawing a key would cost as much as a hit.
+func (c hotClient) call(kind string) func() {
+	hot := keys[:min(len(keys), hotKeys)]
+	for _, key := range hot {
+		c.get(key)
+	}
+	drawn := make([]string, 100_000)
+	for index := range drawn {
+		drawn[index] = hot[rand.N(len(hot))]
+	}
+
+	turn := 0
+	return func() {
+		turn++
+		switch {
+		case kind == "batch":
+			c.getMany(drawn[turn*batchSize%len(drawn):][:batchSize])
+		case kind == "mix" && turn%putEvery == 0:
+			c.put(drawn[turn%len(drawn)])
+		default:
+			c.get(drawn[turn%len(drawn)])
+		}
+	}
+}
+
 func fulcrumCalls(address string) calls {
 	db := must(fulcrum.New(fulcrum.Config{Routers: []string{address}}))
 	records := fulcrum.Typed(db.Keyspace("records"), fulcrum.Text)
 	accounts := fulcrum.Typed(db.Keyspace("accounts"), fulcrum.Text)
 	var lastToken uint64
+	put := func(key string) { expect(must(records.Put(ctx, key, value)).Receipt.Durable, true) }
+	openHot = func(bool) hotClient {
+		mirror := must(records.Mirror(ctx, fulcrum.MirrorOptions{Prefix: hotPrefix, MaxStale: maxStale}))
+		return hotClient{
+			get: func(key string) { expect(must(mirror.Get(ctx, key)).Value, value) },
+			getMany: func(keys []string) {
+				for _, entry := range must(mirror.GetMany(ctx, keys)) {
+					expect(entry.Value, value)
+				}
+			},
+			put:   put,
+			close: func() { check(mirror.Close()) },
+		}
+	}
 	return calls{
+		"load": func() {
+			mirror := must(records.Mirror(ctx, fulcrum.MirrorOptions{MaxStale: maxStale, MaxBytes: math.MaxInt}))
+			expect(must(mirror.Count(ctx, fulcrum.Range{})), len(keys))
+			check(mirror.Close())
+		},
+		"scanall": func() {
+			var rows []row
+			for entry, err := range records.Scan(ctx, fulcrum.Range{}) {
+				check(err)
+				rows = append(rows, row{entry.Key, entry.Value})
+			}
+			expect(len(rows), len(keys))
+		},
 		"get": func() { expect(must(records.Get(ctx, anyKey())).Value, value) },
-		"put": func() { expect(must(records.Put(ctx, anyKey(), value)).Receipt.Durable, true) },
+		"put": func() { put(anyKey()) },
 		"batch": func() {
 			found := must(records.GetMany(ctx, anyBatch()))
 			for index := range batchSize {
@@ -117,21 +187,56 @@ func fulcrumCalls(address string) calls {
 
 func redisCalls(address string) calls {
 	db := redis.NewClient(must(redis.ParseURL(address)))
-	return calls{
-		"get": func() { expect(must(db.Get(ctx, anyKey()).Result()), value) },
-		"put": func() {
+	plain := hotClient{
+		get: func(key string) { expect(must(db.Get(ctx, key).Result()), value) },
+		put: func(key string) {
 			pipeline := db.Pipeline()
-			pipeline.Set(ctx, anyKey(), value, 0)
+			pipeline.Set(ctx, key, value, 0)
 			replicas := pipeline.Do(ctx, "wait", 2, 20_000)
 			must(pipeline.Exec(ctx))
 			expect(must(replicas.Int()), 2)
 		},
-		"batch": func() {
-			found := must(db.MGet(ctx, anyBatch()...).Result())
+		getMany: func(keys []string) {
+			found := must(db.MGet(ctx, keys...).Result())
 			for index := range batchSize {
 				expect(found[index].(string), value)
 			}
 		},
+		close: func() {},
+	}
+	openHot = func(isTracked bool) hotClient {
+		if isTracked {
+			return trackedClient(address, plain.put)
+		}
+		return plain
+	}
+	return calls{
+		"get":   func() { plain.get(anyKey()) },
+		"put":   func() { plain.put(anyKey()) },
+		"batch": func() { plain.getMany(anyBatch()) },
+	}
+}
+
+func trackedClient(address string, put func(key string)) hotClient {
+	options := must(rueidis.ParseURL(address))
+	// Each connection has a cache of its own.
+	options.ForceSingleClient, options.PipelineMultiplex = true, -1
+	db := must(rueidis.NewClient(options))
+	return hotClient{
+		get: func(key string) {
+			expect(must(db.DoCache(ctx, db.B().Get().Key(key).Cache(), time.Hour).ToString()), value)
+		},
+		getMany: func(keys []string) {
+			var gets [batchSize]rueidis.CacheableTTL
+			for index, key := range keys {
+				gets[index] = rueidis.CT(db.B().Get().Key(key).Cache(), time.Hour)
+			}
+			for _, result := range db.DoMultiCache(ctx, gets[:]...) {
+				expect(must(result.ToString()), value)
+			}
+		},
+		put:   put,
+		close: db.Close,
 	}
 }
 
@@ -190,10 +295,17 @@ func main() {
 	for input := bufio.NewScanner(os.Stdin); input.Scan(); {
 		name, seconds, _ := strings.Cut(input.Text(), " ")
 		call, length := all[name], must(time.ParseDuration(seconds+"s"))
+		end := func() {}
+		if peer, kind, isHot := strings.Cut(name, "-"); isHot {
+			client := openHot(peer == "tracked")
+			call, end = client.call(kind), client.close
+		}
+
 		count, began := 0, time.Now()
 		for ; time.Since(began) < length; count++ {
 			call()
 		}
 		fmt.Println(count, time.Since(began).Seconds())
+		end()
 	}
 }

@@ -12,6 +12,12 @@ const TEXT = 'v'.repeat(100);
 const VALUE = Buffer.from(TEXT);
 const BATCH = 10;
 const SCAN_ROWS = 100;
+// The keys of the mirror.
+const HOT_PREFIX = 'user00000000';
+const HOT_KEYS = KEYS.slice(0, 10_000);
+// One of this many calls of the mix is a put.
+const PUT_EVERY = 20;
+const MAX_STALE_MS = 2000;
 
 const below = (limit) => Math.floor(Math.random() * limit);
 const anyKey = () => KEYS[below(KEYS.length)];
@@ -28,13 +34,37 @@ function anyAccounts() {
   return [KEYS[below(half)], KEYS[half + below(half)]];
 }
 
+/** Returns a call on the hot keys. Drawing a key would cost as much as a hit. */
+function hotCall(kind, get, getMany, put) {
+  const keys = Array.from({ length: 100_000 }, () => HOT_KEYS[below(HOT_KEYS.length)]);
+  const batches = Array.from({ length: 1000 }, (_, number) => keys.slice(number * BATCH, (number + 1) * BATCH));
+  let turn = 0;
+  return {
+    get: () => get(keys[turn++ % keys.length]),
+    batch: () => getMany(batches[turn++ % batches.length]),
+    mix: () => (turn % PUT_EVERY ? get : put)(keys[turn++ % keys.length]),
+  }[kind];
+}
+
 function fulcrumCalls() {
   const db = connect(ADDRESS);
   const [records, accounts] = [db.keyspace('records'), db.keyspace('accounts')];
   let lastToken = 0n;
+  const put = async (key) => ok((await records.put(key, VALUE)).receipt.durable);
   return {
+    async hot(kind) {
+      const mirror = await records.mirror({ prefix: HOT_PREFIX, maxStaleMs: MAX_STALE_MS });
+      const get = async (key) => ok(VALUE.equals((await mirror.get(key)).value));
+      const getMany = async (keys) => equal(countValid((await mirror.getMany(keys)).map((row) => row.value)), BATCH);
+      return { call: hotCall(kind, get, getMany, put), close: () => mirror.close() };
+    },
+    async load() {
+      using mirror = await records.mirror({ maxStaleMs: MAX_STALE_MS, maxBytes: Number.MAX_SAFE_INTEGER });
+      equal(await mirror.count(), KEYS.length);
+    },
+    scanall: async () => equal((await Array.fromAsync(records.scan())).length, KEYS.length),
     get: async () => ok(VALUE.equals((await records.get(anyKey())).value)),
-    put: async () => ok((await records.put(anyKey(), VALUE)).receipt.durable),
+    put: () => put(anyKey()),
     batch: async () => equal(countValid((await records.getMany(anyBatch())).map((row) => row.value)), BATCH),
     async scan() {
       const [start, end] = anyRange();
@@ -60,14 +90,18 @@ function fulcrumCalls() {
 
 function redisCalls() {
   const db = new Redis(ADDRESS);
+  const get = async (key) => ok(VALUE.equals(await db.getBuffer(key)));
+  const getMany = async (keys) => equal(countValid(await db.mgetBuffer(keys)), BATCH);
+  const put = async (key) => {
+    const [[, written], [, replicas]] = await db.pipeline().set(key, VALUE).wait(2, 20_000).exec();
+    equal(written, 'OK');
+    equal(replicas, 2);
+  };
   return {
-    get: async () => ok(VALUE.equals(await db.getBuffer(anyKey()))),
-    async put() {
-      const [[, written], [, replicas]] = await db.pipeline().set(anyKey(), VALUE).wait(2, 20_000).exec();
-      equal(written, 'OK');
-      equal(replicas, 2);
-    },
-    batch: async () => equal(countValid(await db.mgetBuffer(anyBatch())), BATCH),
+    hot: (kind) => ({ call: hotCall(kind, get, getMany, put) }),
+    get: () => get(anyKey()),
+    put: () => put(anyKey()),
+    batch: () => getMany(anyBatch()),
   };
 }
 
@@ -100,10 +134,14 @@ async function postgresCalls() {
 const calls = await { fulcrum: fulcrumCalls, redis: redisCalls, postgres: postgresCalls }[SYSTEM]();
 for await (const line of createInterface({ input: process.stdin })) {
   const [name, seconds] = line.split(' ');
-  const [call, lengthMs, began] = [calls[name], Number(seconds) * 1000, performance.now()];
+  // A mirror exists only during its own calls, so that it does not slow the others.
+  const [, kind] = name.split('-');
+  const { call, close } = kind ? await calls.hot(kind) : { call: calls[name] };
+  const [lengthMs, began] = [Number(seconds) * 1000, performance.now()];
   let count = 0;
   for (; performance.now() - began < lengthMs; count++) await call();
   console.log(`${count} ${(performance.now() - began) / 1000}`);
+  await close?.();
 }
 // The open connection to a peer would keep the process alive.
 process.exit();

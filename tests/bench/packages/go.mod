@@ -8,6 +8,7 @@ require (
 	fulcrum.example/fulcrum v0.0.0-00010101000000-000000000000
 	github.com/jackc/pgx/v5 v5.14.1
 	github.com/redis/go-redis/v9 v9.24.1
+	github.com/redis/rueidis v1.0.80
 	go.etcd.io/etcd/client/v3 v3.7.5
 )
 

@@ -6,7 +6,10 @@
 //! Reading order: [`work`] lists the measurements, [`driver`] generates the load, [`processes`] runs Fulcrum, and
 //! [`report`] prints the results. Each system has its own module, which states its settings.
 
+pub(crate) mod feeds;
 pub(crate) mod growth;
+pub(crate) mod long_reads;
+pub(crate) mod mirrors;
 pub(crate) mod packages;
 
 mod driver;
@@ -41,7 +44,8 @@ use work::{CASES, Case, System, Work};
 /// Options of the scenario `cluster`.
 #[derive(Args)]
 pub(crate) struct ClusterOptions {
-    /// Peers, separated by commas. A peer that is not installed is skipped. Only `packages` runs `postgres`.
+    /// Peers, separated by commas. A peer that is not installed is skipped. Only `packages` and `feeds` run
+    /// `postgres`.
     /// `redis` runs valkey-server if it is on PATH, and otherwise redis-server.
     #[arg(long, value_name = "NAMES", value_delimiter = ',', default_value = "etcd,redis,postgres")]
     #[arg(value_parser = ["none", "etcd", "redis", "postgres"])]

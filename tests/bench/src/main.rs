@@ -5,7 +5,8 @@
 //!
 //! The default scenario is [`cluster`]. It compares real processes with etcd and Redis Cluster.
 //!
-//! The scenario [`cluster::packages`] measures single calls of the packages, and [`cluster::growth`] the storage with
+//! The scenario [`cluster::packages`] measures single calls of the packages, [`cluster::mirrors`] their mirrors,
+//! [`cluster::long_reads`] the cost of snapshots, [`cluster::feeds`] appends, and [`cluster::growth`] the storage with
 //! many keys.
 
 mod cluster;
@@ -15,7 +16,7 @@ mod scenario;
 
 use anyhow::Result;
 use clap::{Parser, ValueEnum};
-use cluster::{growth, packages};
+use cluster::{feeds, growth, long_reads, mirrors, packages};
 use fulcrum_client::Mode;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -34,14 +35,17 @@ struct Options {
     /// Number of rounds. The medians of all rounds are reported.
     #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u32).range(1..=1000))]
     #[arg(default_value_if("short", "true", "1"), default_value_if("only", "packages", "3"))]
+    #[arg(default_value_if("only", "mirrors", "3"), default_value_if("only", "long-reads", "3"))]
+    #[arg(default_value_if("only", "feeds", "3"))]
     rounds: u32,
     /// Duration of each measurement of a round, in milliseconds.
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(10..=600_000))]
-    #[arg(default_value_if("only", "packages", "300"))]
+    #[arg(default_value_if("only", "packages", "300"), default_value_if("only", "mirrors", "300"))]
     round_ms: u64,
     /// Number of keys in the large keyspace.
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(20_000..=100_000_000))]
     #[arg(default_value_if("short", "true", "100000"), default_value_if("only", "packages", "100000"))]
+    #[arg(default_value_if("only", "mirrors", "100000"))]
     keys: u64,
     /// Change the defaults to 100,000 keys and 1 round.
     #[arg(long)]
@@ -52,9 +56,12 @@ struct Options {
     /// Print the result as JSON.
     #[arg(long)]
     json: bool,
-    /// Exit with code 1 if `growth` misses a requirement. `cluster` has only goals.
+    /// Exit with code 1 if a row misses its bound. `cluster` and `packages` have only goals.
     #[arg(long)]
     enforce: bool,
+    /// Run as the caller in Rust of the scenario `mirrors`.
+    #[arg(long, hide = true, num_args = 3)]
+    caller: Vec<String>,
     #[command(flatten)]
     cluster: cluster::ClusterOptions,
     #[command(flatten)]
@@ -70,6 +77,13 @@ enum Scenario {
     /// Compares one caller in Python, TypeScript and Go with Redis, PostgreSQL and etcd. Its defaults are 3 rounds of
     /// 300 ms, and 100,000 keys
     Packages,
+    /// Compares the mirrors of all packages with Redis, and measures their loads, hits and cost. It has the defaults
+    /// of `packages`
+    Mirrors,
+    /// Compares whole scans, counts and batches with torn ones, and snapshots with puts. It has 3 rounds by default
+    LongReads,
+    /// Appends of 64 writers to one feed, beside puts, Valkey and PostgreSQL
+    Feeds,
     /// Fills one node, and measures CPU time, cold reads, starts, memory and disk writes at several sizes
     Growth,
 }
@@ -91,12 +105,18 @@ impl Options {
 
 fn main() -> Result<ExitCode> {
     let options = Options::parse();
+    if !options.caller.is_empty() {
+        return mirrors::rust_caller::run(&options.caller).map(|()| ExitCode::SUCCESS);
+    }
     let (plan, cluster) = (options.plan(), &options.cluster);
     let rows = match options.only {
         Scenario::Cluster => return cluster::run(plan, cluster, options.json).map(|()| ExitCode::SUCCESS),
         Scenario::Packages => {
             return packages::run(plan, cluster, &options.packages, options.json).map(|()| ExitCode::SUCCESS);
         }
+        Scenario::Mirrors => mirrors::run(plan, cluster, &options.packages)?,
+        Scenario::LongReads => long_reads::run(plan, cluster)?,
+        Scenario::Feeds => feeds::run(plan, cluster)?,
         Scenario::Growth => growth::run(plan, cluster, &options.growth)?,
     };
     if options.json {
@@ -122,6 +142,7 @@ mod tests {
         assert_eq!(size("bench --peers etcd,redis --work pipelined-put"), (1_000_000, 7));
         assert_eq!(size("bench --short"), (100_000, 1));
         assert_eq!(size("bench --only packages --short"), (100_000, 1));
+        assert_eq!(size("bench --only mirrors"), (100_000, 3));
         assert_eq!(size("bench --short --rounds 3"), (100_000, 3));
     }
 }

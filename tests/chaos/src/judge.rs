@@ -10,6 +10,7 @@ pub use certificates::certified;
 use anyhow::{Context, Result, bail};
 use fulcrum_checker::{History, TransactionHistory, serializability};
 use fulcrum_lab::checked_load::judge::Check;
+use fulcrum_lab::checked_load::mirrors::Mirrors;
 use fulcrum_lab::checked_load::whole_reads::WholeReads;
 use fulcrum_types::StalenessBasis;
 use std::path::Path;
@@ -33,6 +34,13 @@ pub fn lists(history: &TransactionHistory) -> Check {
 pub fn whole_reads(reads: &WholeReads) -> Check {
     let check = reads.judge();
     Check { undecided: usize::from(check.judged == 0), ..check }
+}
+
+/// A run without an answer from memory proves nothing about mirrors. It need not have an outage.
+#[must_use]
+pub fn mirrors(mirrors: &Mirrors) -> [Check; 3] {
+    let [reads, hits, lowered] = mirrors.judge();
+    [reads, Check { undecided: usize::from(hits.judged == 0), ..hits }, lowered]
 }
 
 /// Counts the local reads that were sent at or after the time `since`.

@@ -1,6 +1,6 @@
 //! The workload of a chaos run: clients that send requests continuously and record the responses.
 //!
-//! There are seven kinds of clients:
+//! There are eight kinds of clients:
 //!
 //! - *Probes* write one key per group in a tight loop. They measure the time to the first acknowledged write after a
 //!   fault, and the longest gap between acknowledged writes.
@@ -8,6 +8,7 @@
 //! - *Tellers* transfer money and read all balances ([`fulcrum_lab::checked_load::bank`]).
 //! - *Appenders* read lists and append to them ([`lists`]).
 //! - Further clients send batches and scans beside transactions ([`fulcrum_lab::checked_load::whole_reads`]).
+//! - In the scenario `random`, clients read from mirrors ([`fulcrum_lab::checked_load::mirrors`]).
 //! - With `--zones`, *readers* in each zone send linearizable gets without a session token.
 //! - With `--mode leaderless`, further clients replace values and increment counters
 //!   ([`fulcrum_lab::checked_load::leaderless`]).

@@ -45,6 +45,9 @@ const SEPARATE_CLIENTS: usize = 8;
 const FIRST_ADDED_CLIENT: u64 = 100;
 /// The number of the first reader.
 const FIRST_READER: u64 = 200;
+/// The number of the first client with a mirror.
+const FIRST_MIRROR: u64 = 1_000;
+const MIRROR_READ_EVERY: Duration = Duration::from_millis(20);
 /// Minimum number of operations per run. The load continues until it reaches this number, because a short history
 /// proves little.
 pub const OPERATIONS: u64 = 5_000;
@@ -154,10 +157,14 @@ pub async fn run(
     let plan = scenario.plan(seed, parameters);
 
     let added = added_connections(cluster, &scenario.bars).await?;
+    let mirror_clients = if scenario.has_mirrors { connect_to_each_router(cluster).await? } else { Vec::new() };
     let mut load = LoadClients::start(cluster, &context, &grounds, parameters.has_zones).await?;
     load.add_clients(&added, &context, &grounds);
     if parameters.has_zones {
         load.add_readers(cluster, &context, &grounds).await?;
+    }
+    for (client, number) in mirror_clients.into_iter().zip(FIRST_MIRROR..) {
+        load.tellers.spawn(grounds.mirrors.clone().run(client, number, MIRROR_READ_EVERY));
     }
     let repeat = |change| {
         changes::repeat(context.clone(), cluster.client.admin(), grounds.names.clone(), change, parameters.has_zones)
@@ -197,6 +204,9 @@ pub async fn run(
         prefixed("bank", money),
         judge::whole_reads(&grounds.whole_reads),
     ]);
+    if scenario.has_mirrors {
+        checks.extend(judge::mirrors(&grounds.mirrors));
+    }
     let mut outcome = RunResult {
         seed,
         checks,
@@ -278,6 +288,14 @@ async fn added_connections(cluster: &mut Cluster, bars: &Requirements) -> Result
         for _ in 0..SEPARATE_CLIENTS {
             connections.push(cluster.connect(0, DEADLINE).await?);
         }
+    }
+    Ok(connections)
+}
+
+async fn connect_to_each_router(cluster: &Cluster) -> Result<Vec<Client>> {
+    let mut connections = Vec::new();
+    for router in 0..cluster.backend.routers().len() {
+        connections.push(cluster.connect(router, DEADLINE).await?);
     }
     Ok(connections)
 }

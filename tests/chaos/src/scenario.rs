@@ -84,6 +84,8 @@ pub struct Scenario {
     pub replicas: u32,
     /// The change of the keyspaces that the run repeats during the faults.
     pub change: Option<Change>,
+    /// Whether further clients read from mirrors.
+    pub has_mirrors: bool,
 }
 
 /// Parameters of a plan.
@@ -253,7 +255,10 @@ pub const ALL: &[Scenario] = &[
             lost_disk,
         )
     },
-    scenario("random", "random faults at random times, some simultaneous", RANDOM, NONE, random),
+    Scenario {
+        has_mirrors: true,
+        ..scenario("random", "random faults at random times, some simultaneous", RANDOM, NONE, random)
+    },
     Scenario {
         change: Some(Change::Split),
         ..scenario("split", "groups of all keyspaces split during random faults", RANDOM, NONE, random_with_gaps)
@@ -300,7 +305,18 @@ const fn scenario(
     bars: Requirements,
     plan: fn(&mut Rng, &PlanParameters) -> Plan,
 ) -> Scenario {
-    Scenario { name, about, needs, bars, plan, loses_disks: false, needs_votes: false, replicas: 3, change: None }
+    Scenario {
+        name,
+        about,
+        needs,
+        bars,
+        plan,
+        loses_disks: false,
+        needs_votes: false,
+        replicas: 3,
+        change: None,
+        has_mirrors: false,
+    }
 }
 
 impl Scenario {

@@ -230,7 +230,7 @@ test("a leaderless keyspace has ready replicas, no problem, and siblings in the 
   await page.selectOption("#filter", "");
 });
 
-test("after a scenario, the page shows a loss in another keyspace, its keys, and dismisses it", async () => {
+test("after a scenario, the page shows a loss in another keyspace, and dismisses it", NEEDS_IDLE, async () => {
   await page.click('[data-play="siblings"]');
   await page.locator('[data-scenario="siblings"] .result').waitFor({ timeout: SCENARIO_TIMEOUT_MS });
   await shows(page, "#replicas", /feed/);
@@ -263,7 +263,7 @@ test("after a scenario, the page shows a loss in another keyspace, its keys, and
   assert.doesNotMatch(await page.textContent("#problems"), /feed lost/);
 });
 
-test("a step's link shows no other moment in a tab that lacks the step's own", async () => {
+test("a step's link shows no other moment in a tab that lacks the step's own", NEEDS_IDLE, async () => {
   const later = await openPage(browser, lab.url);
   await later.waitForSelector("#diagram .message");
   await later.locator(".steps .link").first().click();
@@ -275,7 +275,7 @@ test("a step's link shows no other moment in a tab that lacks the step's own", a
   await later.close();
 });
 
-test("a tab without the key does not deny the recording", async () => {
+test("a tab without the key does not deny the recording", NEEDS_IDLE, async () => {
   const stranger = await openPage(browser, new URL(lab.url).origin);
   await shows(stranger, "#diagram .none", /^The messages need the key/);
   await stranger.goto(`${stranger.url()}#key=0123`);
@@ -293,7 +293,11 @@ test("a control needs the key and the page's own origin", async () => {
   assert.equal(await send("nodes/1", { origin, "x-lab-key": "0".repeat(key.length) }), 403);
   assert.equal(await send("nodes/1", { origin }), 403);
   assert.equal(await send("heal", { origin, "x-lab-key": key }), 200);
+  assert.ok((await lab.cli("status")).nodes.every((node) => node.reachable));
+});
 
+test("a tab without the right key says so, and its controls do nothing", NEEDS_IDLE, async () => {
+  const { origin } = new URL(lab.url);
   const stranger = await openPage(browser, origin);
   await shows(stranger, "main > .notice:visible", /need the key/);
   assert.ok(await stranger.getByRole("button", { name: "Kill n1" }).isDisabled());

@@ -177,6 +177,7 @@ test("a page that loses its router says how old its data is, and recovers", asyn
 });
 
 test("empty cards and their links are hidden", async () => {
-  assert.deepEqual(await page.locator("nav a").allTextContents(), ["Replicas"]);
+  // The page may not have drawn the settled state of the new cluster yet.
+  await eventually(async () => assert.deepEqual(await page.locator("nav a").allTextContents(), ["Replicas"]));
   for (const card of ["#costs", "#advice", "#keys", "#failovers"]) assert.ok(await page.isHidden(card), card);
 });

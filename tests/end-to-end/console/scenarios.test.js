@@ -123,7 +123,7 @@ async function measureTradeoff() {
   await page.locator("#measure", { hasText: "Measure again" }).waitFor({ timeout: RUN_TIMEOUT_MS });
   const modes = new Set((await lab.cli("status")).groups.map((group) => group.mode));
   assert.deepEqual(new Set(await page.locator(".picture .mode").allTextContents()), modes);
-  assert.equal(await page.locator(".picture .latency").count(), 2 * (5 + 18));
+  assert.equal(await page.locator(".picture .latency").count(), 2 * (5 + 18 + 4));
   const costs = page.locator(".picture tr", { hasText: "transactions" }).locator(".cost");
   assert.deepEqual(await costs.allTextContents(), ["no", "no"]);
   await picture(page.locator("#tradeoff"), "tradeoff");

@@ -146,6 +146,17 @@ test("the first screen has one row for each keyspace, in the order of the modes"
   assert.equal(async.commit, "not offered");
 });
 
+test("the row Mirrors has the reads and the proven age of the mirrored keyspace", async () => {
+  const rows = await table(titled("Mirrors"), recording);
+  console.table(rows);
+  assert.deepEqual(
+    rows.map((row) => row.keyspace),
+    ["check-sync"],
+  );
+  assert.match(`${rows[0].reads}, ${rows[0]["from memory"]}`, /^[\d.]+ req\/s, (9\d|100)\.\d%$/);
+  assert.match(rows[0]["proven age"], /^(over )?[\d.]+ m?s/);
+});
+
 test("the selected zone limits the calls to those of its routers", async () => {
   const available = (zone) => stat(titled("Available"), { ...recording, selected: { zone } });
   assert.match(await available("zone-1"), /%/);

@@ -2,6 +2,7 @@
 //! termination of open streams.
 
 mod backups;
+mod mirrors;
 mod quota;
 mod read_locks;
 mod status;
@@ -224,6 +225,8 @@ async fn reads_and_writes(calls: &TokenClients, read: Option<&str>, write: Optio
     let increment =
         v1::IncrementRequest { keyspace: "a".into(), key: "counter".into(), ..v1::IncrementRequest::default() };
     assert_eq!(said(kv.increment(increment).await).as_deref(), conditional);
+    let append = v1::AppendRequest { keyspace: "a".into(), prefix: "{feed}".into(), ..v1::AppendRequest::default() };
+    assert_eq!(said(kv.append(append).await).as_deref(), write);
     let outcome = v1::GetOutcomeRequest {
         keyspace: "a".into(),
         key: "k".into(),
@@ -254,6 +257,8 @@ async fn at_the_router_only(calls: &TokenClients, read: Option<&str>, write: Opt
     assert_eq!(needs(kv.scan(scan("a")).await).as_deref(), read);
     assert_eq!(pipelined(calls, Op::Scan(scan("a"))).await.as_deref(), read);
     assert_eq!(needs(kv.watch(watch("a")).await).as_deref(), read);
+    let mirror = v1::MirrorRequest { keyspace: "a".into(), max_stale_ms: 1_000, ..Default::default() };
+    assert_eq!(said(kv.mirror(mirror).await).as_deref(), read);
     let range = v1::DeleteRangeRequest { keyspace: "a".into(), prefix: "none/".into(), ..Default::default() };
     assert_eq!(needs(kv.delete_range(range).await).as_deref(), write.or(read));
     let lock = v1::AwaitLockRequest { keyspace: "a".into(), name: "k".into() };

@@ -36,10 +36,21 @@ BUGS = {
     "watch_without_token/main.go": ("broken-watches", "config"),
 }
 OPTIONAL_KINDS = ("lost-locks", "unknown-outcomes")
-PYTHON_EXAMPLES = ("cart", "config_cache", "delete_tenant", "job_queue", "lock", "orders", "rate_limiter", "report")
+PYTHON_EXAMPLES = (
+    "cart",
+    "config_cache",
+    "delete_tenant",
+    "feed",
+    "job_queue",
+    "leaderboard",
+    "lock",
+    "orders",
+    "rate_limiter",
+    "report",
+)
 EXAMPLES = [
     *(f"python/{name}.py" for name in PYTHON_EXAMPLES),
-    *("typescript/lock.ts", "typescript/orders.ts", "rust/lock.rs", "rust/orders.rs"),
+    *("typescript/job-queue.ts", "typescript/lock.ts", "typescript/orders.ts", "rust/lock.rs", "rust/orders.rs"),
 ]
 RUN_WITHIN = 600
 # One run against `dev` accompanies this many runs of an example, so that both meet the same load of the machine.

@@ -11,7 +11,7 @@ use fulcrum_api::watch_token::WatchToken;
 use fulcrum_api::wire::v1;
 use fulcrum_client::Session;
 use fulcrum_replication::leaderless::context_entries;
-use fulcrum_types::{Direction, KeyRange, KeyspaceId, ReadMoment, SessionToken, WholeRead};
+use fulcrum_types::{Direction, KeyRange, KeyspaceId, ReadMoment, SessionToken};
 use prost::Message;
 
 const RECORDS: &str = include_str!("../../../shard-node/replication/tests/leaderless-records.txt");
@@ -50,7 +50,7 @@ pub(crate) fn samples() -> Vec<Vec<u8>> {
         v1::SessionToken::from(&session.token()).encode_to_vec(),
         resume_token::after(KeyspaceId(7), b"key").into(),
         resume_token::at(KeyspaceId(7), b"key").into(),
-        resume_token::with_moment(&resume_token::at(KeyspaceId(7), b"key"), &WholeRead::default().moment().encode())
+        resume_token::with_moment(&resume_token::at(KeyspaceId(7), b"key"), &ReadMoment::Begin([].into()).encode())
             .into(),
     ];
     samples.extend(golden_bytes(RECORDS, "context: "));

@@ -3,7 +3,7 @@
 //!
 //! Every system has three copies. Fulcrum and its peer take turns within each round. A wrong result fails the scenario.
 
-mod caller;
+pub(super) mod caller;
 mod report;
 
 use super::etcd::{self, Etcd};
@@ -41,19 +41,26 @@ const CALLS: [(&str, &str, System); 6] = [
     ("lock", "free lock and its release", System::Etcd),
 ];
 
-/// Options of the scenario `packages`.
+/// Options of the scenarios `packages` and `mirrors`.
 #[derive(Args)]
-#[command(next_help_heading = "Options of the scenario `packages`")]
+#[command(next_help_heading = "Options of the scenarios `packages` and `mirrors`")]
 pub(crate) struct PackagesOptions {
     /// Directory that `cargo xtask bench --install` has filled. By default, ../bench from this program.
     #[arg(long, value_name = "DIR")]
     callers: Option<PathBuf>,
 }
 
+impl PackagesOptions {
+    /// The folder of the callers.
+    pub(super) fn folder(&self) -> Result<PathBuf> {
+        Ok(self.callers.clone().unwrap_or(std::env::current_exe()?.with_file_name("../bench")))
+    }
+}
+
 /// Runs the scenario and prints its report.
 pub(crate) fn run(plan: Plan, cluster: &ClusterOptions, options: &PackagesOptions, json: bool) -> Result<()> {
-    let folder = options.callers.clone().unwrap_or(std::env::current_exe()?.with_file_name("../bench"));
-    let (installed, missing): (Vec<_>, Vec<_>) = LANGUAGES.iter().partition(|it| folder.join(it.file).is_file());
+    let folder = options.folder()?;
+    let (installed, missing): (Vec<_>, Vec<_>) = LANGUAGES.iter().partition(|it| it.is_installed(&folder));
     ensure!(!installed.is_empty(), "cannot find a caller in {}; run `cargo xtask bench --install`", folder.display());
 
     let report = in_sandbox(async |sandbox| {

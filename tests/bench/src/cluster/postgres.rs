@@ -10,6 +10,7 @@ use fulcrum_test_support::process::{Process, Signal, wrapped};
 use fulcrum_test_support::wait::{TIMEOUT, until};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 /// The line in the report if PostgreSQL is not installed.
 pub(super) const MISSING: &str = "skipped PostgreSQL: cannot find postgres; add the folder of its programs to PATH";
@@ -67,6 +68,20 @@ impl Postgres {
     /// Runs statements on the primary, and returns their rows.
     pub(super) fn query(&self, sql: &str) -> Result<String> {
         self.run("psql", &["--no-psqlrc", "--tuples-only", "--no-align", "--command", sql, &self.url])
+    }
+
+    /// Lets so many clients insert into a table with a serial key, and returns the rows per second.
+    pub(super) fn insert_rate(&self, clients: usize, time: Duration) -> Result<f64> {
+        self.query("create table if not exists feed (id bigserial primary key, value text)")?;
+        let insert = format!("insert into feed (value) values (repeat('v', {VALUE_BYTES})) returning id");
+        std::fs::write(self.folder.join("insert.sql"), insert)?;
+
+        let (clients, seconds) = (clients.to_string(), time.as_secs().max(1).to_string());
+        let flags =
+            ["--no-vacuum", "--protocol=prepared", "--file=insert.sql", "-c", &clients, "-T", &seconds, &self.url];
+        let report = self.run("pgbench", &flags)?;
+        let rate = report.lines().find_map(|line| line.strip_prefix("tps = ")?.split(' ').next());
+        Ok(rate.context("pgbench has reported no rate")?.parse()?)
     }
 
     fn check_standbys(&self) -> Result<()> {

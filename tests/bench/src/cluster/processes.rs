@@ -45,6 +45,17 @@ impl Processes {
         Ok(Self { cluster, client })
     }
 
+    /// Starts a further router, and returns its client.
+    pub(super) async fn start_second_router(&mut self, sandbox: &Sandbox) -> Result<Client> {
+        let router = Member::Router(2);
+        self.cluster.add(router)?.wrapper = sandbox.wrapper();
+        self.cluster.start(router)?;
+
+        let config = Config::new(self.cluster.config(router).address()).deadline(DEADLINE);
+        let nodes = self.cluster.nodes().len();
+        until_ready("the second router", async || connect_to_complete_cluster(&config, nodes).await).await
+    }
+
     /// The address of the router.
     pub(super) fn router_address(&self) -> &str {
         self.cluster.config(ROUTER).address()

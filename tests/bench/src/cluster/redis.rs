@@ -12,6 +12,7 @@ use super::sandbox::{Sandbox, find_program, until_ready};
 use super::work::Work;
 use crate::scenario::{self, VALUE, VALUE_BYTES};
 use anyhow::{Context, Result, bail, ensure};
+use bytes::Bytes;
 use fastrand::Rng;
 use fulcrum_lab::ycsb::Caller;
 use fulcrum_test_support::process::Process;
@@ -268,7 +269,8 @@ async fn replicate(connection: &mut Connection) -> Result<()> {
     let mut copies = 0;
     for reply in connection.exchange().await? {
         match reply {
-            Value::Okay => {}
+            // `XADD` returns the id of its entry.
+            Value::Okay | Value::BulkString(_) => {}
             Value::Int(count) => copies += count,
             other => bail!("expected OK or a number of copies, got {other:?}"),
         }
@@ -282,6 +284,38 @@ async fn get_all(connection: &mut Connection, numbers: impl Iterator<Item = u64>
         connection.queue(&[b"GET", scenario::key(number).as_bytes()]);
     }
     connection.exchange_expecting(&VALUE_REPLY).await
+}
+
+/// A client of the unsharded primary, with one call at a time.
+pub(super) struct PlainClient(Connection);
+
+impl PlainClient {
+    /// Connects to the address from [`Redis::url`].
+    pub(super) async fn connect(url: &str) -> Result<Self> {
+        let (_, port) = url.rsplit_once(':').context("the URL has no port")?;
+        Ok(Self(Connection::open(port.parse()?).await?))
+    }
+
+    pub(super) async fn get(&mut self, key: &[u8]) -> Result<()> {
+        self.0.queue(&[b"GET", key]);
+        self.0.exchange_expecting(&VALUE_REPLY).await
+    }
+
+    pub(super) async fn get_many(&mut self, keys: &[Bytes]) -> Result<()> {
+        self.0.queue(&Vec::from_iter([&b"MGET"[..]].into_iter().chain(keys.iter().map(|key| &key[..]))));
+        let reply = [format!("*{}\r\n", keys.len()).into_bytes(), VALUE_REPLY.repeat(keys.len())].concat();
+        self.0.exchange_expecting(&reply).await
+    }
+
+    pub(super) async fn put(&mut self, key: &[u8]) -> Result<()> {
+        self.0.queue(&[b"SET", key, &VALUE]);
+        replicate(&mut self.0).await
+    }
+
+    pub(super) async fn append(&mut self, stream: &[u8]) -> Result<()> {
+        self.0.queue(&[b"XADD", stream, b"*", b"value", &VALUE]);
+        replicate(&mut self.0).await
+    }
 }
 
 struct RedisCaller {

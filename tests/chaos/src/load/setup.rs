@@ -11,6 +11,7 @@ use fulcrum_client::{Client, Keyspace};
 use fulcrum_lab::checked_load::bank::{Account, Bank};
 use fulcrum_lab::checked_load::health::create_keyspaces;
 use fulcrum_lab::checked_load::leaderless;
+use fulcrum_lab::checked_load::mirrors::Mirrors;
 use fulcrum_lab::checked_load::whole_reads::WholeReads;
 use fulcrum_lab::checked_load::{ClientRecords, LoadContext, PlacedKey, RecordingClient, spec};
 use fulcrum_types::{GroupId, Mode};
@@ -33,6 +34,8 @@ pub struct LoadSetup {
     pub bank: Arc<Bank>,
     /// The batches and scans beside transactions.
     pub whole_reads: Arc<WholeReads>,
+    /// The reads of mirrors, and the writes of their keys.
+    pub mirrors: Arc<Mirrors>,
     /// The keyspaces with lists.
     pub shelves: Arc<Vec<ListKeyspace>>,
     /// Names of the `leaderless` keyspaces.
@@ -83,7 +86,17 @@ pub async fn prepare(
     let bank = Bank::open(client, context.clone(), bank.keys.into_iter().map(account).collect()).await?;
     let shelves = Arc::new([0, 2].map(|place| ListKeyspace { keyspace: names[place].clone(), id: ids[place] }).into());
     let whole_reads = WholeReads::new(context.clone(), &names[2], ids[2]);
-    Ok(LoadSetup { all, bank, whole_reads, shelves, leaderless: names[ordered.len()..].to_vec(), names, records })
+    let mirrors = Mirrors::new(context.clone(), &names[2], keyspaces[2].1);
+    Ok(LoadSetup {
+        all,
+        bank,
+        whole_reads,
+        mirrors,
+        shelves,
+        leaderless: names[ordered.len()..].to_vec(),
+        names,
+        records,
+    })
 }
 
 /// Writes new keys until every group has enough of them.

@@ -3,7 +3,7 @@
 use super::support::{config, create, start};
 use fulcrum_api::task;
 use fulcrum_client::{Client, Error, IntoBytes, Keyspace, Level, Part, Partition, Range, Role, Session, TypedEvent};
-use fulcrum_types::{LogPosition, Mutation, WriteOp};
+use fulcrum_types::{Condition, LogPosition, Mutation, WriteOp, WriteOutcome};
 use futures::{StreamExt, TryStreamExt};
 use std::time::Duration;
 
@@ -63,6 +63,13 @@ async fn types_follow_through_all_calls(client: &Client) {
     let all = || Range::prefix(("cart", Partition("a}")));
     carts.batch_put([(key(10), &vec![1]), (key(-1), &vec![2])]).unwrap().await.unwrap();
     carts.update(key(9), |carts| [carts.concat(), vec![3]].concat()).await.unwrap();
+
+    // The scan below shows that only the put with a true condition is applied.
+    let again = || carts.batch_put([(key(10), &vec![7]), (key(-1), &vec![2])]).unwrap();
+    assert_eq!(again().only_if([(key(11), Condition::Absent)]).await.unwrap_err().code(), "INVALID");
+    let conditions = [(key(-1), Condition::Exists), (key(10), Condition::Absent)];
+    let items = again().only_if(conditions).outcomes().await.unwrap().items;
+    assert!(matches!(items[..], [Ok(WriteOutcome::ConditionFailed { .. }), Ok(WriteOutcome::Applied { .. })]));
 
     let rows: Vec<_> = carts.scan(all()).rows().try_collect().await.unwrap();
     assert_eq!(rows.iter().map(|row| row.value[0]).collect::<Vec<_>>(), [2, 3, 1]);

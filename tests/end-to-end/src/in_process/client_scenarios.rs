@@ -4,14 +4,15 @@ use super::support::{channel, connect, create, start};
 use bytes::Bytes;
 use fulcrum_api::wire::v1::{self, kv_client::KvClient, write_lock_request::Action};
 use fulcrum_client::{
-    BatchGet, ChangeKind, Client, Condition, Error, Get, Keyspace, Level, Lock, LockRequest, Mutation, Range, Row,
-    Scan, Sibling, Snapshot, Transaction, Version, WatchEvent, WatchEvents, Write, WriteOp, WriteOutcome,
+    Append, BatchGet, ChangeKind, Client, Condition, Error, Get, Keyspace, Level, Lock, LockRequest, Mutation, Range,
+    Row, Scan, Sibling, Snapshot, Transaction, Version, WatchEvent, WatchEvents, Write, WriteOp, WriteOutcome,
     outside_transaction,
 };
 use fulcrum_test_support::eventually;
 use fulcrum_test_support::wait::TIMEOUT;
-use futures::TryStreamExt;
 use futures::future::join_all;
+use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
 use serde_json::{Value, json};
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -35,6 +36,7 @@ async fn the_rust_package_passes_the_shared_scenarios() {
             saved: RefCell::default(),
             locks: RefCell::default(),
             watches: RefCell::default(),
+            followers: RefCell::default(),
             snapshots: RefCell::default(),
         };
         async move {
@@ -53,6 +55,7 @@ struct Runner<'a> {
     saved: RefCell<HashMap<String, Value>>,
     locks: RefCell<HashMap<String, Lock>>,
     watches: RefCell<HashMap<String, WatchEvents>>,
+    followers: RefCell<HashMap<String, BoxStream<'static, Result<Row, Error>>>>,
     snapshots: RefCell<HashMap<String, Snapshot>>,
 }
 
@@ -103,6 +106,7 @@ impl Runner<'_> {
             "put" => write(keyspace.put(key, text(step, "value")), step).await,
             "delete" => write(keyspace.delete(key), step).await,
             "increment" => write(keyspace.increment(key, step["by"].as_i64().unwrap()), step).await,
+            "append" | "append_many" | "follow" | "rows" => self.call_on_feed(keyspace, step).await,
             "get_many" => get_many(keyspace.batch_get(texts(&step["keys"])), step).await,
             "put_many" | "delete_many" => write_many(keyspace, step).await,
             "scan" => scan(keyspace.scan(range(step)), step).await,
@@ -153,6 +157,32 @@ impl Runner<'_> {
 
     fn snapshot(&self, name: &str) -> Snapshot {
         self.snapshots.borrow()[name].clone()
+    }
+
+    async fn call_on_feed(&self, keyspace: &Keyspace, step: &Value) -> Result<Value, Error> {
+        let (prefix, name) = (text(step, "prefix"), text(step, "name").to_owned());
+        match text(step, "do") {
+            "append" => {
+                let append = keyspace.append(prefix, text(step, "value"));
+                let appended = ttl(step).into_iter().fold(append, Append::expires_in).await?;
+                Ok(json!({"key": utf8(&appended.key), "version": appended.version}))
+            }
+            "append_many" => {
+                let keys = keyspace.append_many(prefix, texts(&step["values"]), ttl(step)).await?;
+                Ok(json!({"keys": Vec::from_iter(keys.iter().map(|key| utf8(key)))}))
+            }
+            "follow" => {
+                self.followers.borrow_mut().insert(name, keyspace.follow(prefix, text(step, "after")));
+                Ok(json!({}))
+            }
+            _ => {
+                let mut follower = self.followers.borrow_mut().remove(&name).unwrap();
+                let next = follower.by_ref().take(step["count"].as_u64().unwrap() as usize);
+                let found: Vec<_> = next.map_ok(|row| (row.key, row.value.value)).try_collect().await?;
+                self.followers.borrow_mut().insert(name, follower);
+                Ok(rows(&found))
+            }
+        }
     }
 
     async fn call_on_held_locks(&self, keyspace: &Keyspace, step: &Value) -> Result<Value, Error> {
@@ -219,7 +249,10 @@ impl Runner<'_> {
         };
         let done = self.clients[0].transaction(attempt).await?;
         let lock_lost = done.outcome.as_ref().is_err_and(|failed| failed.is_fence);
-        Ok(json!({"applied": done.committed(), "lock_lost": lock_lost, "attempts": done.attempts}))
+        let keys = Vec::from_iter(done.appended_keys.iter().map(|key| utf8(key)));
+        Ok(
+            json!({"applied": done.committed(), "lock_lost": lock_lost, "attempts": done.attempts, "appended_keys": keys}),
+        )
     }
 
     async fn call_in(&self, t: &Transaction, step: &Value) -> Result<Value, Error> {
@@ -254,10 +287,14 @@ impl Runner<'_> {
                 if let Some(bound) = step["at_least"].as_i64() {
                     increment.at_least(bound);
                 }
+                if let Some(bound) = step["at_most"].as_i64() {
+                    increment.at_most(bound);
+                }
                 if let Some(ttl) = ttl(step) {
                     increment.expires_in(ttl);
                 }
             }
+            "append" => t.append(keyspace, text(step, "prefix"), text(step, "value")),
             "fence" => t.fence(&self.locks.borrow()[text(step, "name")]),
             other => panic!("unknown call {other} in a transaction"),
         }
@@ -323,6 +360,9 @@ async fn write(mut write: Write<'_>, step: &Value) -> Result<Value, Error> {
     if let Some(bound) = step["at_least"].as_i64() {
         write = write.at_least(bound).into();
     }
+    if let Some(bound) = step["at_most"].as_i64() {
+        write = write.at_most(bound).into();
+    }
     let written = if step["blind"] == true { write.blind() } else { write }.await?;
     Ok(json!({
         "applied": written.applied(),
@@ -330,6 +370,8 @@ async fn write(mut write: Write<'_>, step: &Value) -> Result<Value, Error> {
         "existed": matches!(written.outcome, WriteOutcome::Applied { existed: true, .. }),
         "siblings": written.siblings(),
         "counter": written.counter(),
+        "expires": written.expires_at_ms > 0,
+        "expires_at_ms": written.expires_at_ms,
         "mode": written.receipt.mode.to_string(),
         "copies": written.receipt.acknowledged_by.len(),
     }))

@@ -1,5 +1,7 @@
 //! Scans in transactions, through the client library.
 
+mod deletes;
+
 use crate::in_process::scale_load::{NAME, Scene};
 use crate::in_process::support::create;
 use bytes::Bytes;

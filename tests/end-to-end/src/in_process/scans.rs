@@ -93,11 +93,13 @@ async fn scan_and_delete(client: &Client, mode: Mode) {
     let (first, last) = (&totals[0], totals.last().unwrap());
     assert_eq!((last.deleted, last.skipped, last.receipts.len()), (1_300, 0, 2), "{mode}");
     assert_eq!(keys(keyspace.scan(Range::all())).await, ["k", "k0"]);
-    // A resumed delete leaves the keys before its token.
+    // A resumed delete leaves the keys before its token. In an ordered mode, it also spares those written since its start.
     fill(&keyspace, &["k/00000", "k/01299"].map(String::from)).await;
-    assert_eq!(keyspace.delete_prefix("k/").after(first.resume.clone().unwrap()).await.unwrap().deleted, 1);
-    assert_eq!(keys(scan).await, ["k/00000"]);
-    assert_eq!(keyspace.delete_all().await.unwrap().deleted, 3);
+    let left = if mode.is_ordered() { &["k/00000", "k/01299"][..] } else { &["k/00000"] };
+    let resumed = keyspace.delete_prefix("k/").after(first.resume.clone().unwrap()).await.unwrap();
+    assert_eq!(resumed.deleted, 2 - left.len() as u64, "{mode}");
+    assert_eq!(keys(scan).await, left);
+    assert_eq!(keyspace.delete_all().await.unwrap().deleted, 2 + left.len() as u64);
 }
 
 #[fulcrum_sim_hosts::test]

@@ -3,8 +3,10 @@
 
 mod dropped_keyspace;
 mod increments;
+mod mirrors;
 mod range_delete;
 mod starving_read;
+mod watches;
 
 use crate::in_process::support::*;
 use async_trait::async_trait;

@@ -1,5 +1,7 @@
 //! Watches through a real router and real nodes, compared with the acknowledged writes.
 
+mod whole;
+
 use crate::in_process::support::{connect, create, scrape, start, wide_channel};
 use fulcrum_api::task;
 use fulcrum_api::wire::v1::WatchRequest;

@@ -1,7 +1,8 @@
-//! Batches and scans at `linearizable` show whole transactions. This file has their results and costs, and [`streams`]
-//! the scans of several pages.
+//! Batches and scans at `linearizable` show whole transactions. This file has their results and costs, [`streams`]
+//! the scans of several pages, and [`snapshots`] what their snapshots need and cost.
 
 mod counts;
+mod snapshots;
 mod streams;
 
 use super::pipeline::kv;
@@ -127,8 +128,11 @@ async fn reads_take_one_round_and_no_entry_unless_a_transaction_overtakes_them()
         Vec::from_iter(receipts.iter().map(Receipt::position))
     };
     let before = indexes().await;
-    assert_eq!(scan_total(&bank).await, 4_000 * BALANCE);
-    assert_eq!(batch_total(&bank, &Vec::from_iter((0..4_000).map(account)), false).await, (4_000 * BALANCE, true));
+    for limit in [50, 1_000] {
+        let rows: Vec<Row> = bank.scan(Range::prefix(ACCOUNTS)).limit(limit).rows().try_collect().await.unwrap();
+        assert_eq!(rows.len() as u64, limit);
+    }
+    assert_eq!(bank.scan(Range::prefix(ACCOUNTS)).count().await.unwrap(), 4_000);
     assert_eq!(indexes().await, before);
 
     // Neither plain writes of the same keys nor transactions on others make a read repeat.
@@ -137,8 +141,8 @@ async fn reads_take_one_round_and_no_entry_unless_a_transaction_overtakes_them()
         let (read, written) = tokio::join!(batch_total(&bank, &keys, false), bank.put(account(3), "100"));
         assert!(read == (2_000, true) && written.is_ok());
     }
-    assert_eq!(reads_by(&cluster, "one_round").await, 22.0);
-    assert_eq!(reads_by(&cluster, "").await, 22.0);
+    assert_eq!(reads_by(&cluster, "one_round").await, 23.0);
+    assert_eq!(reads_by(&cluster, "").await, 23.0);
 }
 
 #[fulcrum_sim_hosts::test]
@@ -148,11 +152,10 @@ async fn a_batch_of_several_calls_is_whole() {
     let keys = Vec::from_iter((0..2_500).map(account));
     let ends = [&keys[..8], &keys[2_492..]].concat();
     let _transfers = transfers(&client, &ends, 4);
-    // The keyspace's first transaction overtakes the first batch.
     for _ in 0..4 {
         assert_eq!(batch_total(&bank, &keys, false).await, (2_500 * BALANCE, true));
     }
-    assert!(reads_by(&cluster, "snapshot").await >= 3.0);
+    assert_eq!(reads_by(&cluster, "snapshot").await + reads_by(&cluster, "pinned").await, 4.0);
 
     // The large values fill the first response, so that the last accounts need a further call.
     let large = Vec::from_iter((0..18).map(|number| format!("large/{number}")));

@@ -2,6 +2,7 @@
 //!
 //! `SEEDS=0..2000` or `SEEDS=17` selects the seeds of [`long_search_of_seeds`].
 
+mod feeds;
 mod increments;
 mod load;
 mod locks;

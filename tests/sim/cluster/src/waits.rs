@@ -6,6 +6,7 @@ mod bulk;
 mod continuous_backup;
 mod hot_keys;
 mod limits;
+mod mirrors;
 mod moves;
 mod planned_changes;
 mod probation;

@@ -321,21 +321,26 @@ impl Plan {
             Feature::History => self.set_history(feature.rng(self.seed).fork().one_of(&[0, 0, 0, 20_000])),
             Feature::LimitedDisks => self.scale_to_small_disks(),
             Feature::LocalReads => self.aim_at_read_leases(),
-            Feature::WholeReads => self.use_version_2(feature.rng(self.seed).fork().percent(50)),
+            Feature::WholeReads => {
+                let mut rng = feature.rng(self.seed).fork();
+                let has_new_keyspaces = rng.percent(50);
+                let version = if rng.percent(75) { ClusterVersion::THIRD } else { ClusterVersion::SECOND };
+                self.use_version(version, has_new_keyspaces);
+            }
             _ => {}
         }
     }
 
     /// The groups upgrade beside the first transactions, unless their keyspaces are new.
-    fn use_version_2(&mut self, has_new_keyspaces: bool) {
+    fn use_version(&mut self, version: ClusterVersion, has_new_keyspaces: bool) {
         let map = Arc::make_mut(&mut self.map);
-        map.cluster_version = ClusterVersion::SECOND;
+        map.cluster_version = version;
         if !has_new_keyspaces {
             return;
         }
         for keyspace in map.keyspaces().clone().into_values() {
             let mut keyspace = Arc::unwrap_or_clone(keyspace);
-            keyspace.initial_cluster_version = Some(ClusterVersion::SECOND);
+            keyspace.initial_cluster_version = Some(version);
             map.insert_keyspace(keyspace);
         }
     }

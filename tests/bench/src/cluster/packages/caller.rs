@@ -4,7 +4,7 @@
 //! of a call and a number of seconds. The program repeats the call for that time, and exits after a wrong result. It
 //! then prints the number of calls and the seconds that they took.
 //!
-//! The programs measure the time themselves, so an unoptimised build of this crate does not change the figures.
+//! The programs measure the time themselves, so an unoptimised build of this crate changes only the figures of Rust.
 
 use anyhow::{Context, Result};
 use std::path::Path;
@@ -18,40 +18,74 @@ use tokio::time::timeout;
 const GRACE: Duration = Duration::from_secs(60);
 
 /// A language, and the command of its caller.
-pub(super) struct Language {
-    pub(super) name: &'static str,
+pub(crate) struct Language {
+    pub(crate) name: &'static str,
     /// The installed program. Its path and that of the interpreter start at the folder of the callers.
-    pub(super) file: &'static str,
+    /// `None` means this program.
+    file: Option<&'static str>,
     interpreter: Option<&'static str>,
     /// The etcd project has no client for Python or Node.
-    pub(super) has_etcd_client: bool,
+    pub(crate) has_etcd_client: bool,
+    /// Whether the caller has a client of Redis with a cache.
+    pub(crate) has_tracking_client: bool,
 }
 
-pub(super) const LANGUAGES: [Language; 3] = [
-    Language { name: "Python", file: "caller.py", interpreter: Some("venv/bin/python"), has_etcd_client: false },
-    Language { name: "TypeScript", file: "caller.mjs", interpreter: Some("node"), has_etcd_client: false },
-    Language { name: "Go", file: "./caller", interpreter: None, has_etcd_client: true },
+/// It has only the calls of the scenario `mirrors`.
+pub(crate) const RUST: Language =
+    Language { name: "Rust", file: None, interpreter: None, has_etcd_client: false, has_tracking_client: false };
+
+pub(crate) const LANGUAGES: [Language; 3] = [
+    Language {
+        name: "Python",
+        file: Some("caller.py"),
+        interpreter: Some("venv/bin/python"),
+        has_tracking_client: true,
+        ..RUST
+    },
+    Language { name: "TypeScript", file: Some("caller.mjs"), interpreter: Some("node"), ..RUST },
+    Language { name: "Go", file: Some("./caller"), has_etcd_client: true, has_tracking_client: true, ..RUST },
 ];
 
+impl Language {
+    pub(crate) fn is_installed(&self, folder: &Path) -> bool {
+        self.file.is_none_or(|file| folder.join(file).is_file())
+    }
+
+    fn command(&self, folder: &Path) -> Result<Command> {
+        let Some(file) = self.file else {
+            let mut command = Command::new(std::env::current_exe()?);
+            command.arg("--caller");
+            return Ok(command);
+        };
+        let mut command = Command::new(self.interpreter.unwrap_or(file));
+        command.args(self.interpreter.map(|_| file)).current_dir(folder);
+        Ok(command)
+    }
+}
+
 /// A running program. Dropping this value kills it.
-pub(super) struct Caller {
+pub(crate) struct Caller {
     child: Child,
     output: Lines<BufReader<ChildStdout>>,
 }
 
 impl Caller {
     /// Starts the program that is installed in `folder`.
-    pub(super) fn start(folder: &Path, language: &Language, system: &str, address: &str, keys: u64) -> Result<Self> {
-        let mut command = Command::new(language.interpreter.unwrap_or(language.file));
-        command.args(language.interpreter.map(|_| language.file)).args([system, address, &keys.to_string()]);
-        command.current_dir(folder).stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
+    pub(crate) fn start(folder: &Path, language: &Language, system: &str, address: &str, keys: u64) -> Result<Self> {
+        let mut command = language.command(folder)?;
+        command.args([system, address, &keys.to_string()]);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
         let mut child = command.spawn().with_context(|| format!("cannot start the caller in {}", language.name))?;
         let output = BufReader::new(child.stdout.take().context("the caller has no output")?).lines();
         Ok(Self { child, output })
     }
 
+    pub(crate) fn pid(&self) -> Result<u32> {
+        self.child.id().context("the caller has ended")
+    }
+
     /// Repeats a call for `length`. Returns the number of calls, and their mean time in microseconds.
-    pub(super) async fn repeat(&mut self, call: &str, length: Duration) -> Result<(i64, f64)> {
+    pub(crate) async fn repeat(&mut self, call: &str, length: Duration) -> Result<(i64, f64)> {
         const ENDED: &str = "the caller has ended; see its error above";
         let input = self.child.stdin.as_mut().context("the caller has no input")?;
         input.write_all(format!("{call} {}\n", length.as_secs_f64()).as_bytes()).await.context(ENDED)?;

@@ -30,6 +30,20 @@ async fn a_range_delete_waits_for_a_locked_key_and_keeps_it_if_the_transaction_w
 }
 
 #[fulcrum_sim_hosts::test]
+async fn a_range_delete_removes_the_key_of_a_transaction_that_is_committed_but_unresolved() {
+    let world = World::new().await;
+    let (cluster_view, accounts) = (ClusterView::of(&world).await, world.client.keyspace("accounts"));
+    let writes = write_all(&[key("stock", "home"), key("accounts", "old/1")]);
+    let is_resolve = |step: &TransactionOperation| matches!(step, TransactionOperation::Resolve(_));
+    let (_gate, commit) = held_before(&cluster_view, &writes, is_resolve).await;
+    commit.await.unwrap().unwrap();
+
+    let done = accounts.delete_prefix("old/").await.unwrap();
+    assert_eq!((done.deleted, done.skipped), (1, 0));
+    assert_eq!(accounts.get("old/1").await.unwrap().value, None);
+}
+
+#[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_range_delete_that_fails_at_a_locked_key_reports_the_later_pages_and_resumes_before_that_key() {
     const KEYS: u64 = 2_500;

@@ -1,6 +1,7 @@
-//! Long counts, in which the groups count. The primaries are 80 ms from the router, so a count has several pages.
+//! Long counts, in which the groups count. The primaries are 80 ms from the router. Without a nearer replica, a count
+//! has several pages.
 
-use super::{ACCOUNTS, BANK, account, config_in, kv, open_accounts, pins, start_in_regions};
+use super::{ACCOUNTS, BANK, account, config_in, kv, open_accounts, reads_by, start_in_regions};
 use fulcrum_api::task;
 use fulcrum_api::wire::v1;
 use fulcrum_client::{Client, KeyspaceSpec, Range};
@@ -15,10 +16,11 @@ use tokio_util::task::AbortOnDropHandle;
 
 const ROWS: usize = 30_000;
 
-async fn start() -> (LocalCluster, Client) {
+async fn start(replication_factor: u32) -> (LocalCluster, Client) {
     let cluster = start_in_regions().await;
     let client = Client::connect(config_in(&cluster, Zone::A)).await.unwrap();
     let spec = KeyspaceSpec { groups: Some(1), primary_zone: Some("c".into()), ..KeyspaceSpec::default() };
+    let spec = KeyspaceSpec { replication_factor: Some(replication_factor), ..spec };
     client.admin().create_keyspace(BANK, spec).await.unwrap();
     let bank = client.keyspace(BANK);
     open_accounts(&bank, ROWS, 0).await;
@@ -78,19 +80,39 @@ async fn count_beside_faults(cluster: &mut LocalCluster, client: &Client) {
 
 #[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
-async fn a_count_survives_resumptions_a_split_and_a_failover() {
-    let (mut cluster, client) = start().await;
+async fn a_count_survives_resumptions() {
+    let (cluster, _) = start(1).await;
     for reverse in [false, true] {
         assert_eq!(count_with_resumptions(cluster.router_address_in(Zone::A), reverse).await, 2);
     }
-    assert_eq!(pins(&cluster).await, 0.0, "a keyspace without transactions needs no cut");
-    count_beside_faults(&mut cluster, &client).await;
+    assert_eq!(reads_by(&cluster, "pinned").await, 2.0, "a count of several rounds needs a snapshot");
+}
+
+#[fulcrum_sim_hosts::test]
+#[ignore = "slow"]
+async fn after_a_lost_race_a_short_count_repeats_and_a_long_one_pins() {
+    let cluster = start_in_regions().await;
+    let reader = Client::connect(config_in(&cluster, Zone::A)).await.unwrap();
+    let writer = Client::connect(config_in(&cluster, Zone::B)).await.unwrap();
+    let spec = KeyspaceSpec { groups: Some(2), primary_zone: Some("a".into()), ..KeyspaceSpec::default() };
+    reader.admin().create_keyspace(BANK, spec).await.unwrap();
+    let bank = reader.keyspace(BANK);
+    open_accounts(&bank, 3_000, 0).await;
+
+    for (prefix, rows, way) in [("account/00", 1_000, "repeated"), (ACCOUNTS, 3_000, "pinned")] {
+        // The reader's router does not learn the positions of this transaction.
+        let commit = (0..16).fold(writer.commit(), |commit, number| commit.put(BANK, account(number), "1"));
+        assert!(commit.send().await.unwrap().committed());
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(bank.scan(Range::prefix(prefix)).count().await.unwrap(), rows);
+        assert_eq!(reads_by(&cluster, way).await, 1.0, "{way}");
+    }
 }
 
 #[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
 async fn a_count_is_whole_while_transactions_move_keys_to_the_end_of_its_range() {
-    let (mut cluster, client) = start().await;
+    let (mut cluster, client) = start(3).await;
     let mover = client.clone();
     let _moves = AbortOnDropHandle::new(task::spawn(async move {
         for number in 0..=usize::MAX {

@@ -5,15 +5,15 @@ use bytes::Bytes;
 use fulcrum_api::task;
 use fulcrum_api::wire::status::error_from_status;
 use fulcrum_api::wire::v1;
-use fulcrum_client::{Client, Level, Range, RequestError};
+use fulcrum_client::{Client, Range, RequestError};
 use fulcrum_test_support::eventually;
-use fulcrum_types::NodeId;
+use fulcrum_types::{NodeId, ReadMoment};
 use futures::TryStreamExt;
 use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// So many rows exceed the first page, also if the scan holds it back.
+/// So many rows exceed the first page.
 const ROWS: usize = 400;
 const ROW_BYTES: usize = 10_000;
 const TOTAL: i64 = ROWS as i64 * BALANCE;
@@ -92,15 +92,14 @@ async fn a_scan_keeps_its_cut_across_a_split_a_failover_and_a_change_of_router()
     assert_eq!(scan.finish(cluster.router_address()).await, Ok(TOTAL));
 }
 
-#[fulcrum_sim_hosts::test]
+/// It needs real disks, because a simulated one forgets its pins at a checkpoint.
+#[tokio::test]
 #[ignore = "slow"]
-async fn without_transactions_a_scan_needs_no_cut_until_the_first_one_writes_into_its_rest() {
+async fn a_scan_survives_a_rolling_restart_and_the_first_transaction_of_its_keyspace() {
     let (mut cluster, client, _) = start_bank("raft", ROWS, ROW_BYTES).await;
-    let router = cluster.router_address();
     let other = cluster.add_router().await.unwrap();
-    let [mut survives, mut unaffected, mut overtaken] =
-        [Cursor::begin(router).await, Cursor::begin(router).await, Cursor::begin(router).await];
-    assert_eq!(reads_by(&cluster, "one_round").await, 3.0);
+    let mut scan = Cursor::begin(cluster.router_address()).await;
+    assert_eq!(reads_by(&cluster, "pinned").await, 1.0);
 
     split(&client).await;
     for node in [1, 2, 3].map(NodeId) {
@@ -108,18 +107,26 @@ async fn without_transactions_a_scan_needs_no_cut_until_the_first_one_writes_int
         cluster.restart_node(node).await.unwrap();
     }
     client.keyspace(BANK).scan(Range::all()).count().await.unwrap();
-    assert_eq!(survives.finish(other).await, Ok(TOTAL));
+    transfer(&client, 50).await;
+    assert_eq!(scan.finish(other).await, Ok(TOTAL));
+}
 
-    // The groups forget the keys of this transaction, but not their range.
-    assert!(client.commit().put(BANK, "other/1", "1").put(BANK, "other/2", "1").send().await.unwrap().committed());
-    sleep(Duration::from_secs(11)).await;
-    assert!(client.commit().put(BANK, "other/1", "2").put(BANK, "other/2", "2").send().await.unwrap().committed());
-    assert_eq!(unaffected.finish(other).await, Ok(TOTAL));
+#[fulcrum_sim_hosts::test]
+#[ignore = "slow"]
+async fn a_scan_that_the_previous_release_began_without_a_snapshot_goes_on_until_a_transaction() {
+    let (cluster, client, _) = start_bank("sync", ROWS, ROW_BYTES).await;
+    let router = cluster.router_address();
+    let begun = Cursor::begin(router).await;
+    // The token has the id of the keyspace, the form 3, the moment with its length, and the last key.
+    let moment = ReadMoment::Begin([].into()).encode();
+    let length = (moment.len() as u32).to_be_bytes();
+    let token = Bytes::from([&begun.resume_token[..9], &length, &moment, &[1], account(0).as_bytes()].concat());
+    let old = || Cursor { resume_token: token.clone(), total: BALANCE, allow_torn: false };
+    assert_eq!(old().finish(router).await, Ok(TOTAL));
 
     transfer(&client, 50).await;
-    assert_names_the_option(&overtaken.finish(other).await.unwrap_err());
-    overtaken.allow_torn = true;
-    assert_eq!(overtaken.finish(other).await, Ok(TOTAL + 50));
+    assert_names_the_option(&old().finish(router).await.unwrap_err());
+    assert_eq!(Cursor { allow_torn: true, ..old() }.finish(router).await, Ok(TOTAL + 50));
 }
 
 #[fulcrum_sim_hosts::test]
@@ -132,25 +139,6 @@ async fn a_reader_can_pause_for_5_minutes() {
     transfer(&client, 50).await;
     sleep(Duration::from_secs(300)).await;
     assert_eq!(paused.finish(router).await, Ok(TOTAL));
-}
-
-#[fulcrum_sim_hosts::test]
-#[ignore = "slow"]
-async fn an_overtaken_scan_that_accepts_a_weaker_level_never_claims_to_be_whole_again() {
-    let (_cluster, client, bank) = start_bank("sync", 2 * ROWS, ROW_BYTES).await;
-    let page_after = async |resume: Bytes| {
-        let pages = bank.scan(Range::prefix(ACCOUNTS)).or_at(Level::Session).after(resume).pages();
-        std::pin::pin!(pages).try_next().await.unwrap().unwrap()
-    };
-    let first = page_after(Bytes::new()).await;
-    assert!(first.receipts.iter().all(|receipt| receipt.is_whole));
-
-    let next = account(first.rows.len());
-    assert!(client.commit().put(BANK, account(0), "0").put(BANK, next, "200").send().await.unwrap().committed());
-    let second = page_after(first.resume.unwrap()).await;
-    assert!(second.receipts.iter().all(|receipt| !receipt.is_whole && receipt.achieved == Level::Session));
-    let third = page_after(second.resume.unwrap()).await;
-    assert!(third.receipts.iter().all(|receipt| !receipt.is_whole));
 }
 
 #[fulcrum_sim_hosts::test]
@@ -200,17 +188,18 @@ async fn a_thousand_abandoned_reads_displace_no_snapshot() {
     let snapshot = client.snapshot([BANK]).await.unwrap();
     bank.delete(account(0)).await.unwrap();
 
-    // The first call of a long batch takes the same cut as a long scan, without the cost of its rows.
+    // The first call of a long batch takes the same snapshot as a long scan, without the cost of its rows.
     let router = kv(cluster.router_address());
     let keys = vec![account(1).into()];
     let request = v1::BatchGetRequest { keyspace: BANK.into(), keys, has_more: true, ..Default::default() };
     let abandon = async |_| router.clone().batch_get(request.clone()).await.unwrap().into_inner().moment;
     let moment = abandon(0).await;
-    for _ in 0..333 {
-        task::join_all((0..3).map(&abandon)).await;
+    abandon(0).await;
+    for _ in 0..499 {
+        task::join_all((0..2).map(&abandon)).await;
     }
-    assert_eq!(reads_by(&cluster, "snapshot").await, 1_000.0);
-    eventually!("each group has 256 pins of reads, and that of the snapshot", pins(&cluster).await == 4.0 * 257.0);
+    assert_eq!(reads_by(&cluster, "snapshot").await + reads_by(&cluster, "pinned").await, 1_000.0);
+    eventually!("each group has 512 pins of reads, and that of the snapshot", pins(&cluster).await == 4.0 * 513.0);
     let displaced = router.clone().batch_get(v1::BatchGetRequest { moment, ..request }).await;
     assert_names_the_option(&error_from_status(&displaced.unwrap_err()));
     assert_eq!(snapshot.keyspace(BANK).scan(Range::all()).count().await.unwrap(), 4);

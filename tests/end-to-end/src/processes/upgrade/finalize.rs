@@ -2,6 +2,7 @@
 
 use super::cluster::Release::{New, Old};
 use super::cluster::{Cluster, NODES};
+use super::feed::FEED;
 use crate::processes::support::ended;
 use fulcrum_test_support::cluster::Member;
 use fulcrum_test_support::eventually;
@@ -38,6 +39,10 @@ impl Cluster {
 
     /// Finalizes twice, and waits until all groups and nodes use the new version.
     pub async fn finalize(&self) {
+        let feed = self.client.keyspace(FEED);
+        let early = feed.append("{appended}", "v").await.unwrap_err().to_string();
+        assert!(early.contains("needs cluster version 3"), "{early}");
+
         for previous in [self.old_version, NEWEST.0] {
             // The first attempts can fail, until all restarted processes have registered.
             let finalized = eventually!("the upgrade is finalized", self.try_finalize().ok());
@@ -51,6 +56,7 @@ impl Cluster {
         for node in NODES {
             eventually!("the node has the new map", self.count(node, "fulcrum_cluster_version") == u64::from(NEWEST.0));
         }
+        feed.append("{appended}", "v").await.unwrap();
     }
 
     pub async fn assert_old_release_is_refused(&mut self, forgotten: Process) {

@@ -2,13 +2,14 @@
 
 use super::moves::Moves;
 use super::plan::Plan;
-use super::{Outcome, increments, locks, rows, writers};
+use super::{Outcome, feeds, increments, locks, rows, writers};
 use crate::site::{Part, SERVICE, Site, Zone, listing_routers, ms};
 use fulcrum_api::task;
 use fulcrum_client::{Client, Config, Mode};
 use fulcrum_lab::checked_load::bank::{Account, Bank, Statement};
 use fulcrum_lab::checked_load::health::{self, LossCertificates, TransactionStage};
 use fulcrum_lab::checked_load::judge::{self, Check};
+use fulcrum_lab::checked_load::mirrors::Mirrors;
 use fulcrum_lab::checked_load::traffic::{OperationMix, Pace, Traffic, levels_of};
 use fulcrum_lab::checked_load::whole_reads::WholeReads;
 use fulcrum_lab::checked_load::{ClientRecords, DEADLINE, LoadContext, PlacedKey, leaderless, now, spec};
@@ -56,6 +57,7 @@ pub struct Load {
     single_keys: Vec<JoinHandle<ClientRecords>>,
     bank: Option<Arc<Bank>>,
     whole_reads: Option<Arc<WholeReads>>,
+    mirrors: Option<Arc<Mirrors>>,
 }
 
 /// The clients of zone c know only the address of the Service.
@@ -79,8 +81,16 @@ impl Load {
         let context = Arc::new(LoadContext::new(plan.seed));
         let shared = Workload { client: site.observer.clone(), context, history: Arc::default() };
         let keyspaces = specs.map(|(name, _)| name).into();
-        let mut load =
-            Self { mode, shared, keyspaces, tasks: Vec::new(), single_keys: Vec::new(), bank: None, whole_reads: None };
+        let mut load = Self {
+            mode,
+            shared,
+            keyspaces,
+            tasks: Vec::new(),
+            single_keys: Vec::new(),
+            bank: None,
+            whole_reads: None,
+            mirrors: None,
+        };
         rows::fill(&site.observer).await;
         load.await_health().await;
 
@@ -99,6 +109,8 @@ impl Load {
         load.spawn(Zone::ALL[fastrand::usize(..3)], move |workload| increments::copy(workload, mode.may_lose_writes()));
         if !mode.may_lose_writes() || plan.spares_nodes {
             load.spawn(Zone::ALL[fastrand::usize(..3)], writers::write_and_watch);
+            load.spawn(Zone::ALL[fastrand::usize(..3)], move |workload| feeds::append_and_read(workload, mode));
+            load.start_mirrors();
         }
         load
     }
@@ -172,6 +184,18 @@ impl Load {
         }
     }
 
+    /// The clients use different routers, so each learns of the other's writes only from the groups.
+    fn start_mirrors(&mut self) {
+        let mirrors = self.mirrors.insert(Mirrors::new(self.shared.context.clone(), ROWS, self.mode)).clone();
+        for zone in [Zone::A, Zone::B] {
+            let mirrors = mirrors.clone();
+            self.spawn(zone, move |Workload { client, .. }| async move {
+                mirrors.run(client, 30 + zone as u64, PAUSE).await;
+                Vec::new()
+            });
+        }
+    }
+
     /// Asks for one more group in each keyspace. The request may fail, because etcd can be down.
     pub fn split(&self) {
         let admin = self.shared.client.admin();
@@ -221,6 +245,10 @@ impl Load {
         }
         if let Some(check) = self.whole_reads.as_ref().map(|reads| reads.judge()) {
             self.shared.record(format_args!("{} whole reads", check.judged));
+            checks.push(check);
+        }
+        for check in self.mirrors.iter().flat_map(|mirrors| mirrors.judge()) {
+            self.shared.record(format_args!("{}: {}", check.name, check.judged));
             checks.push(check);
         }
         if self.mode.is_ordered() {

@@ -92,7 +92,7 @@ async fn assert_round_trips(groups: u32, count: u32) {
     // in use for 1 s after its last request, and the report of a node for another second.
     sleep(ms(2_000)).await;
     assert_eq!(misses.count("scan of 100 rows", 2, scan(far, Range::prefix("k000"))).await, 100);
-    assert_eq!(misses.count("scan of 4 MB", 9, scan(far, Range::all())).await, ROWS);
+    assert_eq!(misses.count("scan of 4 MB", 3, scan(far, Range::all())).await, ROWS);
     assert_eq!(misses.count("count of 20,000 keys", count, far.scan(Range::all()).count()).await, ROWS as u64);
 
     assert!(misses.count("commit in one group", 2, client.commit().put("k", key(0), "v")).await.committed());
@@ -103,16 +103,16 @@ async fn assert_round_trips(groups: u32, count: u32) {
             .committed()
     );
     misses.count("consistent read", 2, client.transactions().snapshot((0..100).map(|row| ("k", key(row))))).await;
-    misses.count("snapshot", 6, client.snapshot(["k"])).await.end().await;
+    misses.count("snapshot", 2, client.snapshot(["k"])).await.end().await;
 
-    // The keyspace now has transactions, so a long scan first takes a snapshot.
+    // Earlier transactions must make no read slower.
     sleep(ms(2_000)).await;
     assert_eq!(misses.count("scan of 100 rows after transactions", 2, scan(far, Range::prefix("k000"))).await, 100);
     assert_eq!(
         misses.count("torn count after transactions", count, far.scan(Range::all()).allow_torn().count()).await,
         ROWS as u64
     );
-    assert_eq!(misses.count("scan of 4 MB after transactions", 13, scan(far, Range::all())).await, ROWS);
+    assert_eq!(misses.count("scan of 4 MB after transactions", 3, scan(far, Range::all())).await, ROWS);
     assert_eq!(misses.count("count after transactions", count, far.scan(Range::all()).count()).await, ROWS as u64);
     sleep(ms(2_000)).await;
     assert_eq!(misses.count("current values of a watch, 4 MB", 7, current_values(far)).await, ROWS);

@@ -246,8 +246,10 @@ pub enum Situation {
     CutAddedChild,
     /// A batch or a scan was whole.
     WholeRead,
-    /// It was whole after an earlier part.
-    WholeReadContinued,
+    /// It has come from pins without a pause.
+    WholeReadAtPins,
+    /// It has come from a cut.
+    WholeReadAtCut,
     /// A backup has answered a part of it.
     WholeReadAtBackup,
     /// A router has dropped a result, because a transaction may have overlapped it.

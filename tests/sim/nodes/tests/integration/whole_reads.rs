@@ -10,9 +10,9 @@ use fulcrum_sim_nodes::run::situations::Situation;
 fn long_search_whole_reads_have_the_transactions_of_one_moment() {
     let with_reads = |workload| PlanOptions::of(workload).with(Feature::WholeReads).with(Feature::Transactions);
     for (options, situation) in [
-        (with_reads(Workload::Transactions), Situation::WholeReadContinued),
+        (with_reads(Workload::Transactions), Situation::WholeReadAtCut),
         (with_reads(Workload::Transactions).with(Feature::LocalReads), Situation::WholeReadAtBackup),
-        (with_reads(Workload::Splits), Situation::WholeRead),
+        (with_reads(Workload::Splits), Situation::WholeReadAtPins),
     ] {
         let coverage = search(seeds("WHOLE_READ_SEEDS", 0..100), options).coverage;
         let times =
