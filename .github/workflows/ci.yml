@@ -38,6 +38,7 @@ jobs:
         env:
           # `cargo xtask k8s test` needs root on Debian 12. The workflow `nightly` installs the chart.
           CI_MAY_SKIP: k8s
+      - run: cargo xtask test simulation
       - uses: actions/upload-artifact@v5
         with:
           name: site

@@ -50,7 +50,7 @@ fn build(programs: &[&str]) -> Result<u8> {
 
 fn runs_packages(flags: &[String]) -> bool {
     let words: Vec<&str> = flags.iter().flat_map(|flag| flag.split('=')).collect();
-    words.array_windows().any(|pair| *pair == ["--only", "packages"])
+    words.array_windows().any(|pair| matches!(pair, ["--only", "packages" | "mirrors"]))
 }
 
 /// Whether this command must provide etcd: the flags run a scenario and do not include `--etcd`.

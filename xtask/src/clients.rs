@@ -35,8 +35,6 @@ const PYTHON: &str = "clients/python";
 const TYPESCRIPT: &str = "clients/typescript";
 const GO: &str = "clients/go";
 pub(crate) const INTEROP: &str = "tests/end-to-end/interop";
-/// All Go commands have these flags, so each dependency is compiled once. Without optimisation, that takes less time.
-const GO_FLAGS: &str = "-race -vet=off -buildvcs=false -tags=grpcnotrace '-gcflags=all=-N -l -dwarf=false' -ldflags=-w";
 
 pub(crate) const HELP: &str = "\
 Examples:
@@ -120,7 +118,7 @@ impl Shell {
     fn command(&self, folder: &str, commands: &str) -> Command {
         let mut command = Command::new("sh");
         command.args(["-exc", commands]).current_dir(self.source.join(folder));
-        command.env("PATH", &self.path).env("OUT", &self.out).env("GOFLAGS", GO_FLAGS);
+        command.env("PATH", &self.path).env("OUT", &self.out).env("GOFLAGS", go::FLAGS);
         command.env_remove("FULCRUM_ROUTER");
         command.envs(fulcrum_test_support::etcd::find().map(|program| (etcd::VARIABLE, program)));
         command

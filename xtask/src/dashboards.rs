@@ -25,7 +25,7 @@ use fulcrum_test_support::process::on_path;
 use crate::debian_fetch::{self, Package, Tools};
 use crate::report::Report;
 use crate::workspace::{self, root};
-use crate::{cluster, console, npm, process};
+use crate::{cluster, console, npm, process, python};
 use prometheus::Prometheus;
 
 const PACKAGE: Package = Package { name: "prometheus", program: "usr/bin/prometheus" };
@@ -69,6 +69,7 @@ pub(crate) fn run(args: &DashboardsArgs) -> Result<u8> {
     let folder = folder.canonicalize()?;
     let mut tests = test_command(args, &folder)?;
     let program = prometheus_program(root())?;
+    let python = python_with_package(&folder)?;
 
     let mut report = Report::new("dashboards check");
     let programs = match &args.programs {
@@ -82,7 +83,7 @@ pub(crate) fn run(args: &DashboardsArgs) -> Result<u8> {
     report.step("commands in the runbooks", || runbooks::check(root(), &cluster.programs.join("fulcrum")))?;
     let begun = prometheus.now()?;
     report.step("load and node failures", || {
-        scenario::run(&mut cluster, &prometheus, &folder.join("load")).map(|()| 0)
+        scenario::run(&mut cluster, &prometheus, &python, &folder.join("load")).map(|()| 0)
     })?;
     let ended = prometheus.now()?;
     report.step("evaluation of the rules", || prometheus.check_rules())?;
@@ -98,6 +99,13 @@ pub(crate) fn run(args: &DashboardsArgs) -> Result<u8> {
     tests.env("FULCRUM_RECORDING", recording.to_string());
     report.step("panels", || process::run(&mut tests))?;
     Ok(report.finish())
+}
+
+/// Returns a Python that has this checkout's package, because no command opens a mirror.
+fn python_with_package(folder: &Path) -> Result<PathBuf> {
+    let requirements = folder.join("requirements.txt");
+    std::fs::write(&requirements, format!("{}\n", root().join("clients/python").display()))?;
+    python::ensure_or_say(folder, &requirements)?.context("the check needs Python")
 }
 
 /// Installs the packages of `tests/end-to-end/dashboards` into `folder`, and returns the command that runs the tests.

@@ -5,6 +5,10 @@ use std::process::Command;
 use crate::process::run_silently;
 use crate::workspace::root;
 
+/// Tests and `go vet` share these flags, so each dependency compiles once. Without optimisation, that takes less time.
+pub(crate) const FLAGS: &str =
+    "-race -vet=off -buildvcs=false -tags=grpcnotrace '-gcflags=all=-N -l -dwarf=false' -ldflags=-w";
+
 /// Downloads the dependencies of the modules in these folders. Returns a message if this machine cannot build them.
 pub(crate) fn missing(modules: &[&str]) -> Option<String> {
     modules.iter().find_map(|folder| {
@@ -21,7 +25,6 @@ pub(crate) fn missing(modules: &[&str]) -> Option<String> {
 /// Returns the command that runs `go vet` on a module.
 pub(crate) fn vet(module: &str) -> Command {
     let mut vet = Command::new("go");
-    // It compiles all dependencies for their types. Without optimisation, that takes less time.
-    vet.args(["vet", "-gcflags=all=-N -l -dwarf=false", "./..."]).current_dir(root().join(module));
+    vet.args(["vet", "./..."]).env("GOFLAGS", FLAGS).current_dir(root().join(module));
     vet
 }

@@ -25,7 +25,8 @@ pub(crate) const HELP: &str = "\
 Runs ESLint, shellcheck, ruff and `go vet`. Outside tests, tsc checks the pages' JavaScript, and mypy
 checks Python. All but `go vet` omit the files that the first release had.
 
-Needs Node.js (26 or newer) with npm, python3 (3.15 or newer), Go, and shellcheck or micromamba.
+Needs Node.js (26 or newer) with npm, python3 (3.15 or newer), Go with a C compiler, and shellcheck
+or micromamba.
 
 Exit codes: 0 success, 1 a check failed, 3 a tool is missing or its packages cannot be installed.";
 

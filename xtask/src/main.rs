@@ -54,7 +54,7 @@ use clap::{Args, Parser, Subcommand};
 #[command(
     name = "cargo xtask",
     bin_name = "cargo xtask",
-    after_help = "A change is ready when `cargo xtask test` and `cargo xtask verify` pass. `.ci/run` runs both.\n\
+    after_help = "A change is ready when `cargo xtask test` and `cargo xtask verify` pass. `.ci/run` runs most of both.\n\
                   It also runs `lint`, `site`, `k8s test`, `deploy check` and `clients` if their tools are available.\n\
                   Exits with the code of the first failed step, or 130 after Ctrl-C."
 )]

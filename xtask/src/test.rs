@@ -23,13 +23,18 @@ const SIMULATIONS: [&str; 4] = [
     "--package=fulcrum-two-phase",
     "--package=fulcrum-sim-cluster",
 ];
+/// The slow tests that compute longest, and that check waits, rates or reports and not the safety of data. CI omits
+/// them, to save about 750 s of CPU time.
+const HEAVY: &str = "(package(fulcrum-sim-cluster) & test(waits::) - test(stopped_groups))
+    | test(the_advice_names_a_faster_choice) | test(each_scenario_shows_its_effect) | test(the_matrix_shows_what)
+    | test(puts_succeed_while_many_transactions) | test(a_thousand_abandoned_reads) | test(a_full_pool_of_watches)";
 /// The unit tests that also need that build.
 const SEARCHING_UNITS: [&str; 3] = ["--lib", "--package=fulcrum-checker", "--package=fulcrum-placement"];
 
 #[derive(Args)]
 pub(crate) struct TestArgs {
     /// The parts to run
-    #[arg(value_enum, value_name = "PART", default_values = ["fast", "slow", "tools", "simulation"])]
+    #[arg(value_enum, value_name = "PART", default_values = ["fast", "slow", "heavy", "tools", "simulation"])]
     parts: Vec<Part>,
 }
 
@@ -46,6 +51,8 @@ enum Part {
     Fast,
     /// The ignored tests that are slow, need etcd or start the programs
     Slow,
+    /// The slow tests of waits, rates and reports that compute longest. CI omits them
+    Heavy,
     /// The tests of xtask, the chaos tool and the benchmarks
     Tools,
     /// The recorded seeds, 1,500 other seeds and the conformance suite, in an optimised build
@@ -58,7 +65,8 @@ pub(crate) fn run(args: &TestArgs) -> Result<u8> {
     for part in &args.parts {
         match part {
             Part::Fast => report.step("cargo test", || process::run(&mut cargo(&["test", "--locked"])))?,
-            Part::Slow => report.step("slow tests", slow_tests)?,
+            Part::Slow => report.step("slow tests", || slow_tests(&format!("not ({HEAVY})")))?,
+            Part::Heavy => report.step("heavy tests", || slow_tests(HEAVY))?,
             Part::Tools => report.step("tools", tests_of_tools)?,
             Part::Simulation => simulation(&mut report)?,
         }
@@ -66,8 +74,10 @@ pub(crate) fn run(args: &TestArgs) -> Result<u8> {
     Ok(report.finish())
 }
 
-fn slow_tests() -> Result<u8> {
-    process::run(nextest("slow")?.args(WITH_TOOLS).args(["--run-ignored", "only"]))
+fn slow_tests(filter: &str) -> Result<u8> {
+    // Without optimisation, the replay of all twenty seeds takes minutes. `cargo xtask nightly` runs it.
+    let selection = ["--run-ignored", "only", "--filterset", filter];
+    process::run(nextest("slow")?.env("SEEDS", "0..2").args(WITH_TOOLS).args(selection))
 }
 
 fn tests_of_tools() -> Result<u8> {
@@ -97,6 +107,8 @@ pub(crate) fn nightly(args: &NightlyArgs) -> Result<u8> {
 
     let mut report = Report::new("nightly");
     report.step("web pages", crate::console::test_all)?;
+    // Those of whole clusters run below, in the optimised build.
+    report.step("heavy tests", || slow_tests(&format!("({HEAVY}) - package(fulcrum-sim-cluster)")))?;
     report.step("planted bugs", || {
         process::run(built_simulation(&mutants::build_folder(), "mutants").args(["--quick"]))
     })?;
@@ -109,14 +121,14 @@ pub(crate) fn nightly(args: &NightlyArgs) -> Result<u8> {
     report.step("seeds, waits and planted bugs of whole clusters", || {
         let mut tests = searches(&clusters);
         if args.short {
-            // The replay would run each of these seeds twice more. `cargo xtask test` also runs it.
+            // The replay would run each of these seeds twice more. `cargo xtask test` replays two.
             tests.env("SEEDS", "0..200").arg("--skip=twenty_seeds_replay");
         }
         process::run(&mut tests)
     })?;
     report.step("other searches", || {
         let mut tests = mutants::in_copy(nextest("nightly")?);
-        process::run(tests.args(["--lib", "--run-ignored=all"]))
+        process::run(tests.args(["--lib", "--test=end-to-end", "--run-ignored=all"]))
     })?;
     report.step("fulcrum try", crate::clients::prove_try)?;
     report.step("upgrade", || upgrade::run(&upgrade::UpgradeArgs::default()))?;

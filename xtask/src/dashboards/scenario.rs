@@ -1,5 +1,5 @@
 //! Generates load and failures for the dashboard check. The scenario reads at every level in `sync` and `async`
-//! keyspaces, writes, scans, watches, runs conflicting transactions, and kills nodes. It also loads a keyspace of each
+//! keyspaces, writes, scans, watches, mirrors, runs conflicting transactions, and kills nodes. It also loads a keyspace of each
 //! other mode.
 //!
 //! The data loss panels have data only after a lost write. The check therefore kills nodes while it writes to an
@@ -18,6 +18,7 @@ use fulcrum_test_support::wait::until;
 use super::prometheus::Prometheus;
 use crate::cluster::repair;
 use crate::process::{self, Background, succeeds};
+use crate::workspace::root;
 
 const SYNC: &str = "check-sync";
 const ASYNC: &str = "check-async";
@@ -41,7 +42,7 @@ struct Clients<'a> {
     running: Vec<Background>,
 }
 
-pub(super) fn run(cluster: &mut Cluster, prometheus: &Prometheus, logs: &Path) -> Result<()> {
+pub(super) fn run(cluster: &mut Cluster, prometheus: &Prometheus, python: &Path, logs: &Path) -> Result<()> {
     std::fs::create_dir_all(logs).with_context(|| format!("cannot create {}", logs.display()))?;
     let mut clients = Clients {
         fulcrum: cluster.programs.join("fulcrum"),
@@ -51,6 +52,7 @@ pub(super) fn run(cluster: &mut Cluster, prometheus: &Prometheus, logs: &Path) -
     };
     clients.prepare()?;
     clients.read_and_write()?;
+    clients.read_mirror(python)?;
     clients.transact(40)?;
     for victim in VICTIMS {
         println!("killing {victim}");
@@ -146,6 +148,13 @@ impl Clients<'_> {
         self.load("weaker", ASYNC, "C", &["--level", "linearizable", "--accept", "session", "--clients", "1"])?;
         self.load("pipelined", ASYNC, "A", &["--level", "eventual", "--clients", "4", "--pipeline", "16"])?;
         self.start("watch", &["watch", SYNC])
+    }
+
+    fn read_mirror(&mut self, python: &Path) -> Result<()> {
+        let mut reader = Command::new(python);
+        reader.arg(root().join("tests/end-to-end/dashboards/mirror.py")).args([&self.router, SYNC]);
+        self.running.push(Background::start(&mut reader)?);
+        Ok(())
     }
 
     /// Sends requests with deadlines shorter than a failover, so that some fail.

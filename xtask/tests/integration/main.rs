@@ -45,15 +45,27 @@ fn signal(child: &Child, signal: Signal) {
     kill_process(Pid::from_raw(child.id().try_into().unwrap()).unwrap(), signal).unwrap();
 }
 
-#[test]
-fn ci_fails_at_the_first_missing_tool_that_the_caller_does_not_allow() {
-    let fakes = Xtask::new(&[]).replace("cargo", "true").replace("debug/xtask", "exit 3");
+/// Runs `.ci/run` with a script in place of Cargo. The first check without Cargo lacks a tool.
+fn ci(cargo: &str, allowed: &str) -> Output {
+    let fakes = Xtask::new(&[]).replace("cargo", cargo).replace("debug/xtask", "exit 3");
     let folder = fakes.target.path();
     let path = format!("{}:{}", folder.display(), std::env::var("PATH").unwrap());
+    let mut ci = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.ci/run"));
+    ci.env("PATH", &path).env("CARGO_TARGET_DIR", folder).env("CI_MAY_SKIP", allowed).output().unwrap()
+}
+
+#[test]
+fn ci_reports_the_failure_and_the_time_of_a_check_in_its_idle_lane() {
+    let output = ci(r#"[ "$2" != verify ] || { echo "failed at priority $(nice)"; exit 7; }"#, "");
+    let printed = String::from_utf8_lossy(&output.stdout);
+    assert_eq!(output.status.code(), Some(7), "{printed}");
+    assert!(printed.contains("failed at priority 19") && printed.contains("=== verify: "), "{printed}");
+}
+
+#[test]
+fn ci_fails_at_the_first_missing_tool_that_the_caller_does_not_allow() {
     for (allowed, failed) in [("", "k8s"), ("clients", "k8s"), ("go k8s", "clients")] {
-        let mut ci = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.ci/run"));
-        ci.env("PATH", &path).env("CARGO_TARGET_DIR", folder).env("CI_MAY_SKIP", allowed);
-        let output = ci.output().unwrap();
+        let output = ci("true", allowed);
         let errors = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(3), "{errors}");
         assert!(errors.contains(&format!("add `{failed}` to CI_MAY_SKIP")), "{errors}");
