@@ -11,7 +11,7 @@ python3 -m venv $folder
 $folder/bin/pip install --quiet --disable-pip-version-check \
     asciinema==2.4.0 termtosvg==1.1.0 pyte==0.8.2 lxml==6.2.1 wcwidth==0.9.7 setuptools==65.5.0
 
-TERM=xterm $folder/bin/asciinema rec $folder/demo.cast --overwrite --quiet --cols 84 --rows 31 --command "$fulcrum demo"
+TERM=xterm $folder/bin/asciinema rec $folder/demo.cast --overwrite --quiet --cols 84 --rows 33 --command "$fulcrum demo"
 grep -q 'All guarantees were kept' $folder/demo.cast || { echo "error: the demo has failed" >&2 && exit 1; }
 
 # The animation begins with the final screen, so that a viewer without animations shows the result.

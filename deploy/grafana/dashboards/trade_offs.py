@@ -49,6 +49,7 @@ total = Calls(window=RANGE)
 by_mode = Calls("mode", RANGE)
 by_keyspace = Calls("keyspace, mode", RANGE)
 by_level = Calls("mode, level", RANGE)
+of_mirrors = Calls("keyspace", RANGE)
 over_time = Calls("mode")
 keyspaces_over_time = Calls("keyspace, mode")
 
@@ -84,6 +85,10 @@ def local_reads():
 
 def visibility_delay():
     return union(labelled(by_mode.visibility_delay(), level="write"), by_level.where(WRITE).constant(UNKNOWN))
+
+
+def mirror_share(result: str) -> str:
+    return ratio(of_mirrors.rate("mirror_reads_total", result), of_mirrors.rate("mirror_reads_total"))
 
 
 def cross_zone_share():
@@ -155,7 +160,7 @@ FIRST_SCREEN = [
     .scale_distribution(ScaleDistributionConfig().type(ScaleDistribution.LOG).log(10))
     .axis_soft_min(None)
     .span(12)
-    .height(8),
+    .height(7),
     graph(
         "Availability: answered calls, without those that reached no router",
         "A call counts as failed until one of its attempts is answered. If you select a zone, a call that recovered in "
@@ -167,19 +172,21 @@ FIRST_SCREEN = [
     .axis_soft_min(0.99)
     .max(1)
     .span(12)
-    .height(8),
+    .height(7),
 ]
 
 DETAILS = [
     table(
         "Modes and levels",
-        "The calls of the time range, by requested level. Local reads are linearizable reads that a near sync backup "
-        "served. Visibility is the p99 of the delay in the slowest keyspace and zone. 99 % of the reads proved the "
-        "bound of their staleness. Stale reads count at their achieved level.",
+        "The calls of the time range, by requested level. Attempts per call exceed 1 if client libraries repeat calls. "
+        "Local reads are linearizable reads that a near sync backup served. Visibility is the p99 of the delay in the "
+        "slowest keyspace and zone. 99 % of the reads proved the bound of their staleness. "
+        "Stale reads count at their achieved level.",
         in_order_of_modes(by_level.per_second()),
         {"mode": MODE, "level": Style("string")},
         [
             ("calls", by_level.per_second(), Style("reqps")),
+            ("attempts", by_level.attempts(), Style("short", 2)),
             ("p50", by_level.latency(0.5), LATENCY),
             ("p99", by_level.latency(0.99), LATENCY),
             ("within goal", by_level.within_goal(), WITHIN_GOAL),
@@ -193,26 +200,15 @@ DETAILS = [
         ],
     ).height(19),
     graph(
-        "Latency of commits, median",
-        "Successful commits with writes, without the reads and earlier attempts of their transactions. The level "
-        "transaction in the table above includes those.",
-        {"{{mode}}": commit_latency(over_time)},
-        "s",
-    )
-    .no_value("No commits measured")
-    .span(24),
-    graph(
         "Calls",
-        "A batch, a scan and a transaction are one call each. The rate falls if clients reach no router.",
-        {"{{mode}}": over_time.rate("calls_total")},
+        "A batch, a scan and a transaction are one call each. The rate falls if clients reach no router. A mirror "
+        "serves a hit from memory, a lowered read too but beyond max_stale, and sends a miss to a router.",
+        {
+            "{{mode}}": over_time.rate("calls_total"),
+            "mirror of {{keyspace}}: {{result}}": Calls("keyspace, result").rate("mirror_reads_total"),
+        },
         "reqps",
     ),
-    graph(
-        "Attempts per call",
-        "Above 1, client libraries repeat calls. The application sees only the latency of the repeated attempts.",
-        {"{{mode}}": over_time.attempts()},
-        "short",
-    ).axis_soft_min(1),
     graph(
         "Failed requests by cause",
         "Requests from routers to groups, in all attempts. The runbook on request errors explains the causes.",
@@ -220,9 +216,10 @@ DETAILS = [
         "reqps",
     ).axis_soft_max(1),
     graph(
-        "Latency of all calls, p99",
-        "99 % of the answered calls were faster, including their earlier attempts. 10 s means 10 s or more.",
-        {"{{mode}}": over_time.latency(0.99)},
+        "Latency: p99 of all calls, and median of commits",
+        "The calls include their earlier attempts. The commits are the successful ones with writes, without the reads "
+        "and earlier attempts of their transactions. 10 s means 10 s or more.",
+        {"{{mode}}": over_time.latency(0.99), "{{mode}} commits": commit_latency(over_time)},
         "s",
     ),
     graph(
@@ -249,8 +246,11 @@ DETAILS = [
     graph(
         "Visibility delay, p99",
         "Time from the acknowledgement of a write until the slowest zone serves it. 10 s means 10 s or more. A gap "
-        "means fewer than 20 samples.",
-        {"{{mode}}": over_time.visibility_delay()},
+        "means fewer than 20 samples. For mirrors, it is the proven age of their copies.",
+        {
+            "{{mode}}": over_time.visibility_delay(),
+            "mirror of {{keyspace}}": Calls("keyspace").quantile(0.99, "mirror_age_seconds"),
+        },
         "s",
     ).no_value("Fewer than 20 samples"),
     graph(
@@ -262,10 +262,27 @@ DETAILS = [
     ).axis_soft_max(1),
 ]
 
+MIRRORS = [
+    table(
+        "Mirrors",
+        "The reads of mirrors in the time range. A lowered read came from memory, but beyond max_stale. The age is the "
+        "p99 of the proven age just before a refresh. Clients report their reads only while they reach a router.",
+        f"group by (keyspace) {of_mirrors.at_routers('max_over_time', 'mirrors')}",
+        {"keyspace": Style("string", min_width=160)},
+        [
+            ("open now", f"sum by (keyspace) {Calls().at_routers('last_over_time', 'mirrors')}", Style("short")),
+            ("reads", of_mirrors.rate("mirror_reads_total"), Style("reqps")),
+            ("from memory", mirror_share('result!="miss"'), SHARE),
+            ("lowered", mirror_share('result="lowered"'), SHARE),
+            ("proven age", of_mirrors.quantile(0.99, "mirror_age_seconds"), LATENCY),
+        ],
+    ).height(8),
+]
+
 DASHBOARD = dashboard(
     "Trade-offs",
     "Latency and availability beside stale reads, lost writes and conflicts, for each keyspace and mode.",
     [keyspaces(), selection("zone", "Clients' zone", router("info"), "router_zone")],
     FIRST_SCREEN,
-    {"Levels, attempts, pauses and staleness": DETAILS},
+    {"Levels, attempts, pauses and staleness": DETAILS, "Mirrors": MIRRORS},
 )
