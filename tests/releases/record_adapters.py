@@ -9,12 +9,13 @@ import json
 import operator
 from typing import Annotated, Any, TypedDict
 
+from langgraph.graph import START, StateGraph
+from langgraph.types import interrupt
+
 import fulcrum
 from fulcrum.django import Cache
 from fulcrum.langgraph import Checkpointer
 from fulcrum.testing import dev_cluster
-from langgraph.graph import START, StateGraph
-from langgraph.types import interrupt
 
 # The adapters store this value in chunks.
 LARGE = "large " * 100_000

@@ -6,11 +6,12 @@ import sys
 import time
 from random import randrange
 
-import fulcrum
 import psycopg
 import redis
 from redis.cache import CacheConfig
 from redis.connection import CacheProxyConnection
+
+import fulcrum
 
 SYSTEM, ADDRESS = sys.argv[1:3]
 KEYS = [f"user{number:012}" for number in range(int(sys.argv[3]))]
