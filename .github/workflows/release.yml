@@ -1,4 +1,4 @@
-# Builds a tag, pushes its image, and drafts a release with all files. See docs/guides/releasing.md.
+# Builds a tag, pushes its image, and drafts a release with all files. See internals/releasing.md.
 name: release
 
 on:

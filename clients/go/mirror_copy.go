@@ -32,7 +32,7 @@ const (
 	ownWrite uint64 = math.MaxUint64
 )
 
-// mirrorCopy has the rows of a mirror and the proof of their age. docs/design/mirror.md describes the algorithm.
+// mirrorCopy has the rows of a mirror and the proof of their age. internals/mirror.md describes the algorithm.
 type mirrorCopy struct {
 	*keyspace
 	options  MirrorOptions

@@ -12,7 +12,7 @@
 //! core.
 //!
 //! A router runs a coordinator in its own process. `server` runs one as a separate process.
-//! `docs/design/transactions.md` lists the commands, the states and every crash point.
+//! `internals/transactions.md` lists the commands, the states and every crash point.
 //!
 //! **A coordinator has no durable state.** The groups' logs hold everything that must survive a crash, and a restarted
 //! coordinator starts empty. If a coordinator stops sending heartbeats, its participants ask the home group to record

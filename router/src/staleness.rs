@@ -1,4 +1,4 @@
-//! Measures visibility delay and stale reads. See `docs/design/staleness.md`.
+//! Measures visibility delay and stale reads. See `internals/staleness.md`.
 //!
 //! The [`sampler`] keeps the requests that [`selection`] picks, including the commits of [`transactions`]. Twice per
 //! second, the [`Measurement`] asks the nodes about them. A router without samples makes no calls.

@@ -1,7 +1,7 @@
 //! `cargo xtask code-size`: compares the compiled code of each crate with a record.
 //!
 //! The time of a build follows the amount of code that the compiler generates. Unlike the time, that amount does not
-//! depend on the load of the machine. `docs/design/build.md` lists what makes it grow.
+//! depend on the load of the machine. `internals/build.md` lists what makes it grow.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -64,7 +64,7 @@ pub(crate) fn check() -> Result<u8> {
         return Ok(0);
     }
     findings.iter().for_each(|finding| println!("{finding}"));
-    println!("reduce the code as docs/design/build.md describes, or run `cargo xtask code-size --update`");
+    println!("reduce the code as internals/build.md describes, or run `cargo xtask code-size --update`");
     Ok(1)
 }
 

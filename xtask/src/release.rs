@@ -31,7 +31,7 @@ Examples:
   cargo xtask release publish --repository ghcr.io/me/fulcrum  push the image, and draft a release
 
 `add` and `build` need Python 3.15 and Node.js 26. `add` also needs etcd and GNU tar, and `build` docker, dpkg-deb
-and helm. `publish` needs docker and gh, both logged in. docs/guides/releasing.md describes the whole procedure.";
+and helm. `publish` needs docker and gh, both logged in. internals/releasing.md describes the whole procedure.";
 
 #[derive(Args)]
 pub(crate) struct ReleaseArgs {

@@ -1,4 +1,4 @@
-"""The rules of a mirror, against a scripted router. `docs/design/mirror.md` states them."""
+"""The rules of a mirror, against a scripted router. `internals/mirror.md` states them."""
 
 import asyncio
 import contextlib

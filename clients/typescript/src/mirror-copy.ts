@@ -1,5 +1,5 @@
 // The copy of a mirror: its rows, the proof of their age, and the loop that follows the router.
-// docs/design/mirror.md describes the algorithm. Keys and values are binary strings, which no caller can change.
+// internals/mirror.md describes the algorithm. Keys and values are binary strings, which no caller can change.
 
 import { type CallOptions, type Core, Retries } from './core.js';
 import { Deadline, now } from './deadline.js';

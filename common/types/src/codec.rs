@@ -1,7 +1,7 @@
 //! The binary encoding of stored records, of commands, and of messages between Fulcrum's own processes.
 //!
 //! Types derive their encoding with `serde`, in the format of `postcard`. The format has no field tags, so the order of
-//! fields and variants is part of it. `docs/design/upgrades.md` lists the changes that are allowed.
+//! fields and variants is part of it. `internals/upgrades.md` lists the changes that are allowed.
 //!
 //! Decoding trusts no input and never panics. It copies byte strings, except for [`shared`] fields and [`take_bytes`].
 

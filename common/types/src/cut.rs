@@ -6,7 +6,7 @@
 //! moment.
 //!
 //! Each replica **pins** its state at the pause, and serves the **readers** of the cut from it.
-//! `docs/design/backups.md` gives the reasons.
+//! `internals/backups.md` gives the reasons.
 //!
 //! Most snapshots need no pause. They only pin each group, and [`WholeRead`](crate::WholeRead) checks that no
 //! transaction lies between the pins.

@@ -2,7 +2,7 @@
 //!
 //! A **cluster version** names one set of formats and one behaviour of the state machine. A release supports a range of
 //! them. It reads the whole range, and writes only what the active version allows. `docs/guides/upgrades.md` has the
-//! rules for operators, and `docs/design/upgrades.md` those for a new version.
+//! rules for operators, and `internals/upgrades.md` those for a new version.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;

@@ -2,7 +2,7 @@
 //!
 //! A **split** gives some slots of a **parent** group to a new **child** on the same nodes. The parent **seals** these
 //! slots, and each replica **forks** its state. One change of the cluster map then **decides** or **aborts** the split,
-//! and the parent **settles** it. `docs/design/scaling.md` describes the protocol.
+//! and the parent **settles** it. `internals/scaling.md` describes the protocol.
 
 use crate::entry::LogPosition;
 use crate::ids::{GroupId, MapVersion};

@@ -6,7 +6,7 @@
 //!
 //! A transaction with several parts uses two-phase commit. Each group receives a [`PrepareRequest`] and returns a
 //! [`Vote`]. The last yes vote is the commit point. Afterwards each participant receives a [`Resolution`]. Without the
-//! coordinator, a [`Tally`] finds the decision. `docs/design/transactions.md` lists the effects of each command.
+//! coordinator, a [`Tally`] finds the decision. `internals/transactions.md` lists the effects of each command.
 //!
 //! These types name how a transaction ends. Each has cases that the others cannot express:
 //!

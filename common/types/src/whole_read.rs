@@ -3,7 +3,7 @@
 //! That moment is the begin of the read. Each replica reports the [`LastTransaction`] in the keys that it has returned.
 //! If the reader knew before its begin that this entry was applied, the transaction had committed by then. A
 //! transaction that had committed has a vote in each of its groups, so no replica can miss it.
-//! `docs/design/whole-reads.md` has the reasons.
+//! `internals/whole-reads.md` has the reasons.
 
 use crate::{
     GroupId, Index, KeyRange, Level, LogPosition, PinnedGroup, Receipt, RequestError, SlotSet, StalenessBasis, codec,

@@ -33,7 +33,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
 /// The delay of every link. The coordinator dies while the groups replicate their votes, which takes twice as long.
 const DELAY: Duration = Duration::from_millis(200);
 const SLOW_LINKS: Fault = Fault::Delay(Peers::Nodes, Direction::Both, DELAY);
-/// The limit that `docs/design/transactions.md` states for a transaction in doubt.
+/// The limit that `internals/transactions.md` states for a transaction in doubt.
 const DECIDED_WITHIN: Duration = Duration::from_secs(5);
 /// The balances of A and B after each transfer.
 const AFTER_FIRST: [i64; 2] = [90, 110];

@@ -1,6 +1,6 @@
 //! Makes a spare a replica of its group, so that an operator can start the group from it.
 //!
-//! A *spare* has the keys of a relocated group from an older disk (`docs/design/scaling.md`). It takes the place of
+//! A *spare* has the keys of a relocated group from an older disk (`internals/scaling.md`). It takes the place of
 //! another replica. As an additional one, placement would remove it, and its node would delete the keys.
 
 use super::{AdminService, invalid, node_request, store_error};

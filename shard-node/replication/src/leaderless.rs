@@ -1,4 +1,4 @@
-//! The mode `leaderless`: every replica accepts reads and writes. `docs/design/leaderless.md` states its
+//! The mode `leaderless`: every replica accepts reads and writes. `internals/leaderless.md` states its
 //! guarantees.
 //!
 //! The design follows Goncalves and others, *Concise server-wide causality management* (DAIS 2015) and *DottedDB* (SRDS

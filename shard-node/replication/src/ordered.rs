@@ -47,7 +47,7 @@
 //! - A change to `sync` returns the elections to the metadata store (`primary::to_sync`).
 //!
 //! # Rules
-//! `docs/design/replication.md`, `local-reads.md` and `mode-changes.md` state the rules that comments cite by name.
+//! `internals/replication.md`, `local-reads.md` and `mode-changes.md` state the rules that comments cite by name.
 //!
 //! # Messages
 //! | message | from, to | content |

@@ -1,4 +1,4 @@
-//! The recent history by which routers measure staleness. See `docs/design/staleness.md`.
+//! The recent history by which routers measure staleness. See `internals/staleness.md`.
 //!
 //! For each replica, the node remembers what it has [`served`] since when, and which writes it has [`acknowledged`].
 //! [`requests`] finds those writes in requests and responses. The history only reads the node, so it resumes no group.

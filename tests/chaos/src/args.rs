@@ -27,7 +27,7 @@ Examples:
 
 As root, the tool gives each member its own network namespace. Otherwise, all members run on loopback, and proxies between
 them block links. Reports are in target/chaos: report.md, report.json, and a directory in failed/ for every failed run.
-That directory contains the logs, the histories and the command that repeats the run. See docs/guides/chaos.md.
+That directory contains the logs, the histories and the command that repeats the run. See internals/chaos.md.
 
 The tool skips scenarios that a backend does not support, and prints the reason.
 

@@ -2,7 +2,7 @@
 //! memory out of proportion.
 //!
 //! `cargo fuzz` runs the targets under libFuzzer. The tests of this crate run them with a few random changes of their
-//! samples. `docs/design/testing.md` has the commands.
+//! samples. `internals/testing.md` has the commands.
 
 // Other builds of the workspace must not enable the storage's feature `simulation`, which the targets need.
 #![cfg_attr(not(any(test, feature = "libfuzzer")), allow(missing_docs, reason = "the crate is empty"))]

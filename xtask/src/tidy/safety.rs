@@ -4,7 +4,7 @@
 
 use super::{Finding, Tree};
 
-const PAGE: &str = "docs/design/safety.md";
+const PAGE: &str = "internals/safety.md";
 const MAX_WORDS: usize = 1_500;
 
 /// Checks the length of the page, and each item of its numbered lists.
@@ -56,7 +56,7 @@ fn citation<'a>(step: &'a str, label: &str) -> Option<(&'a str, &'a str)> {
 /// Whether the target of a link has a heading, function, test or golden script of this name.
 fn exists(tree: &Tree, label: &str, name: &str, target: &str) -> bool {
     let file = target.split_once('#').map_or(target, |(file, _)| file);
-    let path = file.strip_prefix("../../").map_or_else(|| format!("docs/design/{file}"), str::to_owned);
+    let path = file.strip_prefix("../").map_or_else(|| format!("internals/{file}"), str::to_owned);
     let Some(text) = tree.texts.get(&path) else { return false };
 
     let text = text.to_lowercase();
@@ -76,13 +76,13 @@ fn exists(tree: &Tree, label: &str, name: &str, target: &str) -> bool {
 mod tests {
     use super::*;
 
-    const STEP: &str = "1. A claim.\n   Rule: [fencing](rules.md#fencing). Code: [`fence`](../../a.rs).\n   \
-                        Test: [`rejects`](../../a.rs).\n";
+    const STEP: &str = "1. A claim.\n   Rule: [fencing](rules.md#fencing). Code: [`fence`](../a.rs).\n   \
+                        Test: [`rejects`](../a.rs).\n";
 
     fn messages(page: &str) -> Vec<String> {
         let tree = Tree::of(&[
             (PAGE, page),
-            ("docs/design/rules.md", "### Fencing\n"),
+            ("internals/rules.md", "### Fencing\n"),
             ("a.rs", "fn fence() {}\n\n#[test]\nfn rejects() {}\n"),
             ("b/testscripts/old.txt", ""),
         ]);
@@ -91,15 +91,15 @@ mod tests {
 
     #[test]
     fn accepts_tests_and_golden_scripts() {
-        let script = STEP.replace("[`rejects`](../../a.rs)", "[`old`](../../b/testscripts/old.txt)");
+        let script = STEP.replace("[`rejects`](../a.rs)", "[`old`](../b/testscripts/old.txt)");
         assert_eq!(messages(&format!("{STEP}{script}")), [""; 0]);
     }
 
     #[test]
     fn finds_names_that_do_not_exist() {
         assert_eq!(messages(&STEP.replace("[fencing]", "[lease]")), ["Rule: rules.md#fencing has no `lease`"]);
-        assert_eq!(messages(&STEP.replace("`fence`", "`fen`")), ["Code: ../../a.rs has no `fen`"]);
-        assert_eq!(messages(&STEP.replace("`rejects`", "`fence`")), ["Test: ../../a.rs has no `fence`"]);
+        assert_eq!(messages(&STEP.replace("`fence`", "`fen`")), ["Code: ../a.rs has no `fen`"]);
+        assert_eq!(messages(&STEP.replace("`rejects`", "`fence`")), ["Test: ../a.rs has no `fence`"]);
         assert_eq!(messages(&STEP.replace("a.rs", "moved.rs")).len(), 2);
     }
 

@@ -1,4 +1,4 @@
-"""The copy of a mirror, and the loop that follows its prefix. `docs/design/mirror.md` has the algorithm.
+"""The copy of a mirror, and the loop that follows its prefix. `internals/mirror.md` has the algorithm.
 
 The background loop alone changes a copy, and any thread reads it. As in `Session`, there is no lock that a fork or a
 finalizer could find held. No call stands between a comparison and its assignment, and the order of statements matters.

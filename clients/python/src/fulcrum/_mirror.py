@@ -1,4 +1,4 @@
-"""The reads of a mirror. `docs/design/mirror.md` says when the copy may serve them."""
+"""The reads of a mirror. `internals/mirror.md` says when the copy may serve them."""
 
 import bisect
 import dataclasses

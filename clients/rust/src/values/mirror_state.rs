@@ -1,6 +1,6 @@
 //! The copy of a mirror, its proof, and the rules for reading it. It does no I/O, and reads no clock.
 //!
-//! `docs/design/mirror.md` explains the algorithm, which all packages share.
+//! `internals/mirror.md` explains the algorithm, which all packages share.
 
 #[cfg(test)]
 mod tests;

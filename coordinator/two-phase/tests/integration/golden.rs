@@ -15,7 +15,7 @@ fn scripts_print_their_expected_output() {
 /// The name of a script begins with its row in the table of crash points.
 #[test]
 fn each_crash_point_of_the_design_has_a_script() {
-    let page = include_str!("../../../../docs/design/transactions.md");
+    let page = include_str!("../../../../internals/transactions.md");
     let section = page.split("\n## ").find(|section| section.starts_with("Crash points")).unwrap();
     let rows = section.lines().filter_map(|line| line.strip_prefix("| ")?.split(' ').next());
     let points = Vec::from_iter(rows.filter(|word| word.ends_with(|last: char| last.is_ascii_digit())));

@@ -98,7 +98,7 @@ fn a_lost_update_is_found_even_if_the_list_is_not_read_again() {
 #[test]
 fn read_skew_is_found() {
     let text = assert_found(Anomaly::ReadSkew, &[during("x+1 2-x+1"), during("x= 2-x=1")]);
-    // This text is also shown in docs/design/testing.md.
+    // This text is also shown in internals/testing.md.
     let expected = "G-single (read skew): #1 -> #0 -> #1: #1 read k1/x as empty, but #0 appended 1, which no read \
                     has seen (rw); #1 read k2/x up to 1, appended by #0 (wr)\
                     \n  #1 c1 [0..100] read k1/x: [], read k2/x: [1] -> committed\

@@ -4,7 +4,7 @@
 //! proof counts from the arrival of the call, so the client can count it from its own request.
 //!
 //! **Protocol.** Each mirror has a [`session`] with a watch. The router keeps it between two calls, and any router can
-//! start another one from the [`token`]. `docs/design/mirror.md` has the proof, and the part of the client.
+//! start another one from the [`token`]. `internals/mirror.md` has the proof, and the part of the client.
 
 mod session;
 mod token;

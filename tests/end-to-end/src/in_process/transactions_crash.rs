@@ -26,7 +26,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-/// Maximum time that a transaction stays in doubt (see `docs/design/transactions.md`). It includes a margin for a
+/// Maximum time that a transaction stays in doubt (see `internals/transactions.md`). It includes a margin for a
 /// busy machine.
 const DOUBT: Duration = Duration::from_secs(5);
 

@@ -1,4 +1,4 @@
-//! The hazards of a mirror in `docs/design/mirror.md`. Times are milliseconds, and a value is its version as text.
+//! The hazards of a mirror in `internals/mirror.md`. Times are milliseconds, and a value is its version as text.
 
 use super::*;
 use fulcrum_types::{GroupId, Index};

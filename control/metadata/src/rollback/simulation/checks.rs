@@ -1,6 +1,6 @@
 //! Checks the safety properties.
 //!
-//! A process must never leave its branch of the history, except within the limits in `docs/design/metadata.md`
+//! A process must never leave its branch of the history, except within the limits in `internals/metadata.md`
 //! ([`World::may_lose`]).
 //!
 //! An **early write** is one that a restored store applies before it has the mark. Only a process that has missed

@@ -6,7 +6,7 @@
 //! the recorded state.
 //!
 //! **Protocol.** Each transaction has one [`record`] per group, and transaction commands change that record.
-//! `docs/design/transactions.md` lists all commands and states. A prepare takes all locks of its part or none
+//! `internals/transactions.md` lists all commands and states. A prepare takes all locks of its part or none
 //! ([`locks`]), and stores its writes as [`intents`]. When the commit is known, the intents become values. They get the
 //! version of the prepare. A transaction can also read and lock [`ranges`].
 //!

@@ -1,4 +1,4 @@
-//! Decides what gives way on a filling disk. [`decide`] is pure, and `docs/design/storage.md` has its table.
+//! Decides what gives way on a filling disk. [`decide`] is pure, and `internals/storage.md` has its table.
 //!
 //! Each use of the disk leaves a *margin* of spare space to the more important ones. For histories, the pins of readers
 //! count as spare space. A reader therefore never shortens a history, and a history leaves one reserve to the pins.

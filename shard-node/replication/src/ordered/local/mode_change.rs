@@ -11,7 +11,7 @@
 //! | between `raft` and `paxos` | like a change of the voters (`primary::voters`) |
 //! | `raft` or `paxos` to `sync` | all voters stop voting, then a compare-and-swap (`primary::to_sync`) |
 //!
-//! `docs/design/mode-changes.md` states the rules of mode changes.
+//! `internals/mode-changes.md` states the rules of mode changes.
 
 use super::LocalState;
 use fulcrum_types::{Epoch, GroupConfiguration, Mode, ModeChange};

@@ -1,4 +1,4 @@
-//! The limits on waiting. They come from the timers in `docs/design`, and use no constant or result of the product.
+//! The limits on waiting. They come from the timers in `internals`, and use no constant or result of the product.
 
 use crate::site::ms;
 use fulcrum_types::Mode::{self, Async, Leaderless, Sync};

@@ -2,7 +2,7 @@
 //! transaction, each participant takes its locks and keeps them until the decision. A prepare that carries all other
 //! votes commits immediately, so it takes no locks.
 //!
-//! The checks run in the order of the table in `docs/design/transactions.md`. The first one that fails determines
+//! The checks run in the order of the table in `internals/transactions.md`. The first one that fails determines
 //! the answer.
 //!
 //! | check | result if it fails | recorded |

@@ -1,4 +1,4 @@
-//! Invariant: all groups record the same outcome for a transaction. See `docs/design/transactions.md`.
+//! Invariant: all groups record the same outcome for a transaction. See `internals/transactions.md`.
 //!
 //! If one group has committed a transaction, no other group has aborted it. A record never changes its decision, and
 //! clients receive the recorded outcome. The check runs after every iteration of a node's event loop, on the state that

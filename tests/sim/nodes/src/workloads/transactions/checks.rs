@@ -13,7 +13,7 @@ use fulcrum_types::{GroupId, TransactionId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum time that a transaction may stay in doubt. The time counts from when both the home group and the participant
-/// have a primary (see `docs/design/transactions.md`).
+/// have a primary (see `internals/transactions.md`).
 const IN_DOUBT_MAX: Time = 5 * SEC;
 /// Interval between checks for transactions in doubt.
 const CHECK_EVERY: Time = 20 * MS;

@@ -7,7 +7,7 @@ use fulcrum_node::Node;
 use fulcrum_two_phase::{Effect, Plan, RequestId, Schedule, Shape};
 use fulcrum_types::{Decision, GroupId, NodeId, Operation, TransactionId, TransactionOperation};
 
-/// A row of the table of crash points in `docs/design/transactions.md`. The letter names the process that crashes: the
+/// A row of the table of crash points in `internals/transactions.md`. The letter names the process that crashes: the
 /// coordinator, a participant's primary, or the home group's primary. V is the coordinator of a parallel commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[derive(strum::Display, strum::VariantArray)]

@@ -1,4 +1,4 @@
-//! Read locks, and the limited locks of callers that may not write (`docs/design/transactions.md`).
+//! Read locks, and the limited locks of callers that may not write (`internals/transactions.md`).
 //!
 //! During the load, some reads ask for read locks, and some commits have limited locks. No result may depend on either,
 //! so the usual checks apply.

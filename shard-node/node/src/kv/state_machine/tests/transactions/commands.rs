@@ -1,4 +1,4 @@
-//! Tests every row of the table of commands in `docs/design/transactions.md`.
+//! Tests every row of the table of commands in `internals/transactions.md`.
 
 use super::*;
 
