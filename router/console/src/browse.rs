@@ -120,14 +120,22 @@ pub(crate) async fn value(
 
 /// Describes a key. If it has several values, they share `limit`.
 fn row(key: &[u8], value: Option<&v1::Value>, siblings: &[v1::Value], limit: usize) -> Value {
-    let sibling = |sibling: &v1::Value| json::bytes(&sibling.value, limit / siblings.len());
+    let sibling = |sibling: &v1::Value| {
+        let mut shown = json::bytes(&sibling.value, limit / siblings.len());
+        shown["expires_at_ms"] = expiry(sibling).into();
+        shown
+    };
     json!({
         "key": json::key(key, key.len()),
         "value": value.map(|value| json::bytes(&value.value, limit)),
         "siblings": (siblings.len() > 1).then(|| siblings.iter().map(sibling).collect::<Value>()),
         "version": value.map(|value| value.version),
-        "expires_at_ms": value.map(|value| value.expires_at_ms).filter(|time| *time != 0),
+        "expires_at_ms": value.and_then(expiry),
     })
+}
+
+fn expiry(value: &v1::Value) -> Option<u64> {
+    Some(value.expires_at_ms).filter(|time| *time != 0)
 }
 
 /// Lists one page of the entries that the failovers of a group lost. Unless `values` is set, the list is empty and no

@@ -84,7 +84,7 @@ struct PageState {
     /// The fields that every event has.
     always: [(&'static str, String); 2],
     /// The fields that a `change` replaces.
-    replaced: [(&'static str, String); 11],
+    replaced: [(&'static str, String); 12],
     /// The fields whose elements a `change` replaces by id.
     merged: [(&'static str, BTreeMap<u64, String>); 2],
     /// The elements that have their own event.
@@ -118,6 +118,7 @@ impl PageState {
                 ("cluster", json(&snapshot.cluster)),
                 ("headline", json(&problems::headline(view, &problems))),
                 ("problems", json(&problems)),
+                ("problems_by_keyspace", json(&problems::by_keyspace(view, &problems))),
                 ("keyspaces", json(&view.keyspaces)),
                 ("costs", json(&view.costs)),
                 ("visibility", json(&view.visibility)),
@@ -249,7 +250,7 @@ mod tests {
         let before = page(&recording.snapshot(), 1);
         let events = before.events_after(None);
         let (name, state) = parse(&events).remove(0);
-        assert_eq!((name, state.as_object().unwrap().len()), ("state", 15));
+        assert_eq!((name, state.as_object().unwrap().len()), ("state", 16));
         assert_eq!(state["headline"]["text"], "All 2 groups accept writes");
 
         recording.status.groups[1].replicas[2].lag_entries = 4;

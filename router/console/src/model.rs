@@ -89,6 +89,8 @@ pub(crate) struct Keyspace {
     pub(crate) min_in_sync: u32,
     pub(crate) default_level: String,
     pub(crate) primary_zone: Option<String>,
+    /// The zones that may have replicas, as `--zones` takes them. Empty for all zones.
+    pub(crate) zones: String,
     /// Which zones may fail. Absent in a cluster with fewer than two zones.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) survival: Option<status_response::Survival>,

@@ -20,7 +20,7 @@ use crate::model::Group;
 use crate::view::View;
 use fulcrum_api::wire::v1::status_response as wire;
 use serde::Serialize;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Number of groups or nodes that a sentence names.
 const NAMED: usize = 4;
@@ -121,6 +121,14 @@ pub(crate) fn find(view: &View<'_>) -> Vec<Problem> {
         problems.append(&mut layer);
     }
     problems
+}
+
+/// Returns the problems of each keyspace that shares one of `problems` with another keyspace. They name and count only
+/// its own groups, for the page's filter.
+pub(crate) fn by_keyspace<'a>(view: &View<'_>, problems: &'a [Problem]) -> BTreeMap<&'a String, Vec<Problem>> {
+    let shared = problems.iter().filter(|problem| problem.keyspaces.len() > 1);
+    let names = BTreeSet::from_iter(shared.flat_map(|problem| &problem.keyspaces));
+    names.into_iter().map(|name| (name, find(&View::of(view.snapshot, |other| other == name)))).collect()
 }
 
 /// The problems of the metadata store, of processes, and of disks and quotas. They explain those of the groups.

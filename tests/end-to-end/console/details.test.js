@@ -4,7 +4,17 @@ const assert = require("node:assert/strict");
 const fs = require("node:fs/promises");
 const path = require("node:path");
 const { after, afterEach, before, test } = require("node:test");
-const { eventually, openPage, picture, review, shows, sleep, startBrowser, startCluster } = require("./support");
+const {
+  eventually,
+  isInView,
+  openPage,
+  picture,
+  review,
+  shows,
+  sleep,
+  startBrowser,
+  startCluster,
+} = require("./support");
 
 const RUNBOOKS = path.join(__dirname, "../../../docs/runbooks");
 const NEEDS_TIME = { skip: process.env.FULCRUM_SHARED_MACHINE === "true" };
@@ -108,6 +118,37 @@ test("the prefix order hints at tuple keys, although it also matches text keys",
   await picture(page.locator("#keys"), "tuple-hint");
   await page.getByRole("button", { name: 'List ("order")' }).click();
   await shows(page, "#receipt", /^\("order", 7\)tea/);
+});
+
+test("a list shows its age, and another level replaces its error", async () => {
+  await page.route(/api\/keys/, (route) => route.abort(), { times: 1 });
+  await page.getByRole("button", { name: "List", exact: true }).click();
+  await shows(page, "#keys", /does not answer.*Failed (just now|\d+ s ago)/);
+  await page.selectOption("#keys-level", "eventual");
+  await shows(page, "#keys", /tea.*Listed (just now|\d+ s ago)/);
+});
+
+test("at 390 px, keyspaces are sorted by name, the longest name fits, and a link leads to the keys", async (t) => {
+  const longest = "m".repeat(63);
+  await dev.cli("keyspace", "create", longest, "--groups", "3");
+  await dev.cli("put", longest, "key", "value");
+  await page.setViewportSize({ width: 390, height: 844 });
+  t.after(() => page.setViewportSize({ width: 1280, height: 800 }));
+  for (const filter of ["", longest]) {
+    await page.selectOption("#filter", filter);
+    await shows(page, "#costs tbody", new RegExp(longest));
+    await picture(page, `longest-name${filter && "-alone"}`, { fullPage: true });
+    await eventually(async () => {
+      for (const selector of [`[data-lane="${longest}"] text`, "#replicas .set"]) {
+        const { x, width } = await page.locator(selector).first().boundingBox();
+        assert.ok(x + width < 376, `${selector} leaves its card`);
+      }
+      assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), 390);
+    });
+  }
+  assert.deepEqual(await page.locator("#filter option").allTextContents(), ["All keyspaces", longest, "rare", "shop"]);
+  await page.getByRole("link", { name: "Keys" }).click();
+  await isInView(page, "#keys h2");
 });
 
 test("a reload keeps the filter", async () => {

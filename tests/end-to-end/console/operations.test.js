@@ -80,6 +80,28 @@ test("few samples, a cut-off replica and reads of unknown freshness do not look 
   }
 });
 
+test("an idle minute does not lower the rate of later requests", async () => {
+  const rateAfter = (rates) =>
+    page.evaluate(async (all) => {
+      const samples = all.map((ok, second) => ({ time_ms: second * 1000, seconds: 1, keyspaces: { orders: { ok } } }));
+      return (await import("./history.js")).requestRate(samples, samples.at(-1).time_ms, [{ name: "orders" }]);
+    }, rates);
+  assert.equal(await rateAfter([...Array(58).fill(0), 3, 3]), 3);
+  assert.equal(await rateAfter([...Array(59).fill(0), 3]), 0.05);
+});
+
+test("keyspaces with a critical problem come first, and then those with a warning", async () => {
+  const state = {
+    keyspaces: ["a", "b", "c", "d"].map((name) => ({ name })),
+    problems: [
+      { severity: "warning", keyspaces: ["b", "d"] },
+      { severity: "critical", keyspaces: ["d"] },
+    ],
+  };
+  const prepared = await page.evaluate(async (one) => (await import("./operations.js")).operations.prepare(one), state);
+  assert.equal(prepared.keyspaces.map(({ name }) => name).join(""), "dbac");
+});
+
 test("hostile keys and values appear as text", async () => {
   // An eventual read could miss a key that was just written.
   await page.selectOption("#keys-level", "linearizable");

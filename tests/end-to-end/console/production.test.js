@@ -73,6 +73,20 @@ test("a limited token sees only its keyspace, and nothing after its revocation",
   await showsOnlyLogin();
 });
 
+test("after the removal of a right, no past moment shows its keyspace", async (t) => {
+  const { text } = await cli("token", "create", "clerk", "--right", "orders:read", "--right", "feed:read");
+  const withToken = (tab) => tab.addInitScript((token) => sessionStorage.setItem("token", token), text);
+  const other = await openPage(browser, url, withToken);
+  t.after(() => other.close());
+  await shows(other, "#sizes", /feed/);
+  await cli("token", "rights", "clerk", "--right", "orders:read");
+  await shows(other, "#headline", /^All 3 groups accept writes$/);
+  await other.locator("#moment").press("Home");
+  await shows(other, "#live", /ago$/);
+  assert.doesNotMatch(await other.content(), /feed/);
+  assert.deepEqual(other.faults, []);
+});
+
 test("a token for all keyspaces sees the whole cluster, and stays in the tab", async () => {
   await signIn(await createToken("operator", "*:read"));
   await matchesStatus(page, { cli });
@@ -84,7 +98,7 @@ test("a token for all keyspaces sees the whole cluster, and stays in the tab", a
   );
 });
 
-test("a new primary zone, or a new keyspace with the same name, gets fresh advice and keys with an age", async (t) => {
+test("new zones, or a new keyspace with the same name, get fresh advice and keys with an age", async (t) => {
   const create = async (key) => {
     await cli("keyspace", "create", "scratch", "--groups", 1);
     await cli("put", "scratch", key, "value");
@@ -101,6 +115,9 @@ test("a new primary zone, or a new keyspace with the same name, gets fresh advic
   };
   await advised(() => page.getByRole("button", { name: "Advise" }).click());
   await advised(() => cli("keyspace", "alter", "scratch", "--primary-zone", "b"));
+  await advised(() => cli("keyspace", "alter", "scratch", "--zones", "a,b,c"));
+  await shows(page, "#advice header", /scratch may use only the zones a,b,c/);
+  await shows(page, "#replicas .over", /zones a,b,c/);
   await advised(() => drop().then(() => create("new")));
   await shows(page, "#key-list", /^newvalue$/);
   await shows(page, "#keys", /Listed (just now|\d+ s ago).*Answered (just now|\d+ s ago)/);
@@ -118,7 +135,11 @@ test("the page shows a killed shard-node under load, with its failovers and with
   await shows(page, "#failovers", /from n1 to n[23].*epoch \d/);
   await shows(page, "#timeline", /n1 no answer/);
   await shows(page, "#headline", /^All 9 groups accept writes/);
-  await sleep(12_000);
+
+  await page.selectOption("#filter", "feed");
+  await shows(page, '[data-problem="under-replicated"]', /^warning: g4, g5 and g6 have 2 of 3 replicas/);
+  await page.selectOption("#filter", "");
+  if (process.env.FULCRUM_SHARED_MACHINE !== "true") await sleep(12_000);
   assert.equal(await page.locator(".controls, .armed, #scenario, #faults, #write").count(), 0);
   await page.evaluate(() => scrollTo(0, 0));
   await picture(page, "operations");

@@ -16,8 +16,8 @@ const form = { keyspace: null, within: "" };
 let asked = null;
 
 /** What an advice presumes about its keyspace. A keyspace that was created again has another id. */
-const settingsOf = ({ id, mode, primary_zone, replication_factor, min_in_sync }) =>
-  [id, mode, primary_zone, replication_factor, min_in_sync].join();
+const settingsOf = ({ id, mode, primary_zone, zones, replication_factor, min_in_sync }) =>
+  [id, mode, primary_zone, zones, replication_factor, min_in_sync].join();
 
 async function ask(keyspace) {
   const request = { keyspace: keyspace.name, settings: settingsOf(keyspace), time: Date.now() };
@@ -39,7 +39,8 @@ export function advice({ keyspaces }) {
   const chosen = names.includes(form.keyspace) ? form.keyspace : names[0];
   const keyspace = keyspaces.find(({ name }) => name === chosen);
   if (asked?.keyspace === chosen && asked.settings !== settingsOf(keyspace)) ask(keyspace);
-  return card("advice", { ...header, tools: question(names, keyspace) }, answer(chosen));
+  const zones = keyspace.zones && `; ${chosen} may use only the zones ${keyspace.zones}`;
+  return card("advice", { ...header, note: [header.note, zones], tools: question(names, keyspace) }, answer(chosen));
 }
 
 function question(names, keyspace) {

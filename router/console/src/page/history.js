@@ -9,6 +9,7 @@ export const HISTORY_MS = 600_000;
 const GROUP_BUDGET = 60_000;
 /** A lower rate per second is the mean of a minute, because 2 s have too few requests for it. The costs do the same. */
 const LOW_RATE = 2;
+const byName = new Intl.Collator("en", { numeric: true }).compare;
 
 export class History {
   /** The newest state, or null before the first event. */
@@ -40,8 +41,7 @@ export class History {
     // After a reconnect, the router can repeat its last poll.
     const isNewPoll = time !== this.live?.time_ms;
 
-    // Another cluster, or a clock that went back, makes the history meaningless.
-    if (this.live && (time < this.live.time_ms || state.cluster.id !== this.live.cluster.id)) {
+    if (this.live && endsHistory(this.live, state)) {
       this.states = [];
       this.samples = [];
       this.outages = [];
@@ -73,16 +73,25 @@ export class History {
   }
 }
 
+/** Whether the states up to `last` must go, because of another cluster, a clock that went back, or a removed right. */
+function endsHistory(last, state) {
+  if (state.time_ms < last.time_ms || state.cluster.id !== last.cluster.id) return true;
+  if (state.headline.sees_all) return false;
+  // A limited token cannot tell a removed right from a dropped keyspace.
+  const visible = new Set(state.keyspaces.map(({ name }) => name));
+  return last.headline.sees_all || last.keyspaces.some(({ name }) => !visible.has(name));
+}
+
 function merged(elements, changed) {
   if (!changed?.length) return elements;
   const byId = new Map(changed.map((element) => [element.id, element]));
   return elements.map((element) => byId.get(element.id) ?? element);
 }
 
-/** Sorts the keyspaces by the ids of their groups. In the lab, this is the order of their creation. */
+/** Sorts the keyspaces by name. The lab keeps the order of their creation, which is that of the modes. */
 function ordered(state) {
-  const keyspaces = state.keyspaces.toSorted((a, b) => a.groups[0] - b.groups[0]);
-  return { ...state, keyspaces };
+  const compare = (a, b) => (state.lab ? a.groups[0] - b.groups[0] : byName(a.name, b.name));
+  return { ...state, keyspaces: state.keyspaces.toSorted(compare) };
 }
 
 /** Acknowledged requests per second to these keyspaces, shortly before `time`. Null without a sample from then. */
@@ -93,7 +102,8 @@ export function requestRate(samples, time, keyspaces) {
     return recent.length ? requests / sum(recent, (sample) => sample.seconds) : null;
   };
   const ofMinute = mean(60_000);
-  return ofMinute < LOW_RATE ? ofMinute : (mean(2000) ?? ofMinute);
+  const latest = mean(2000) ?? ofMinute;
+  return Math.max(latest, ofMinute) < LOW_RATE ? ofMinute : latest;
 }
 
 /** The part of a state that concerns the keyspaces with these names. An empty list selects everything. */
@@ -101,10 +111,12 @@ export function filtered(state, names) {
   if (!names.length) return state;
   const lists = ["groups", "costs", "visibility", "weak_reads", "failovers", "certificates", "in_doubt"];
   const isChosen = (name) => names.includes(name);
+  const isReworded = names.length === 1 && Object.hasOwn(state.problems_by_keyspace, names[0]);
+  const problems = isReworded ? state.problems_by_keyspace[names[0]] : state.problems;
   return {
     ...state,
     ...Object.fromEntries(lists.map((list) => [list, state[list].filter((entry) => isChosen(entry.keyspace))])),
     keyspaces: state.keyspaces.filter((keyspace) => isChosen(keyspace.name)),
-    problems: state.problems.filter(({ keyspaces }) => !keyspaces.length || keyspaces.some(isChosen)),
+    problems: problems.filter(({ keyspaces }) => !keyspaces.length || keyspaces.some(isChosen)),
   };
 }

@@ -91,6 +91,7 @@ function refillEmptyList(keyCount) {
 
 function setLevel(level) {
   browser.level = level;
+  list(browser.cursors);
   if (browser.key) read(browser.key);
 }
 
@@ -216,7 +217,8 @@ function slipContent({ key, result }) {
       content ? printable(content) : "no value",
     );
   };
-  return [subject, (siblings ?? [value]).map(box), value && valueLines(result), receiptLines(receipt, written)];
+  const values = siblings ?? [value];
+  return [subject, values.map(box), values[0] && valueLines(result), receiptLines(receipt, written)];
 }
 
 /** A list of terms. It omits those without a text. */
@@ -229,10 +231,11 @@ function lines(name, pairs) {
 function valueLines({ value, siblings, version, expires_at_ms, written }) {
   const describe = ({ length, text, truncated }) =>
     `${size(length)} of ${text === undefined ? "binary data" : "text"}${truncated ? ", shown in part" : ""}`;
+  const expiry = (one) => (one.expires_at_ms ? utcTime(one.expires_at_ms) : "never");
   return lines("dl.about", [
     ["size", (siblings ?? [value]).map(describe).join("; ")],
     ["version", version],
-    ["expires", !written && (expires_at_ms ? utcTime(expires_at_ms) : "never")],
+    ["expires", !written && (siblings ?? [{ expires_at_ms }]).map(expiry).join("; ")],
   ]);
 }
 

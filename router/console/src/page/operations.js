@@ -8,6 +8,15 @@ import { replicas } from "./replicas.js";
 import { costs, inDoubt, sizes, slots, survival } from "./tables.js";
 import { timeline } from "./timeline.js";
 
+/** Moves the keyspaces with a critical problem to the front, and then those with a warning. */
+function troubledFirst(state) {
+  const having = (wanted) =>
+    new Set(state.problems.filter(({ severity }) => severity === wanted).flatMap(({ keyspaces }) => keyspaces));
+  const [critical, warned] = ["critical", "warning"].map(having);
+  const rank = ({ name }) => (critical.has(name) ? 0 : warned.has(name) ? 1 : 2);
+  return { ...state, keyspaces: state.keyspaces.toSorted((a, b) => rank(a) - rank(b)) };
+}
+
 export const operations = {
   /** What follows the logo. */
   badge: (cluster) => el("span.cluster", null, `cluster ${cluster.id}`),
@@ -15,7 +24,7 @@ export const operations = {
   sections: { replicas: "Replicas", costs: "Costs", advice: "Advice", failovers: "Failovers" },
   footer: "This page cannot change the cluster.",
   /** Adjusts a state before the page shows it. */
-  prepare: (state) => state,
+  prepare: troubledFirst,
   /** Runs an update of the document. */
   redraw: (update) => update(),
 

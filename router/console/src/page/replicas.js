@@ -179,6 +179,7 @@ function keyspaceHeading({ keyspace, groups }) {
     keyspaceLabel(keyspace),
     writesWaitFor(keyspace.mode) && el("small", null, `writes wait for ${writesWaitFor(keyspace.mode)}`),
     keyspace.primary_zone && el("small", null, `primary zone ${keyspace.primary_zone}`),
+    keyspace.zones !== "" && el("small", null, `zones ${keyspace.zones}`),
   );
 }
 

@@ -280,7 +280,9 @@ function lane({ name, mode, rate }, samples, allPauses, { start, end, width, x, 
   const visible = allPauses.filter(({ from, to }) => to > start && from < end);
   const y = base - height - 4;
   const title = ` ${mode}, ${perSecond(rate)}/s`;
-  const titleEnd = (name.length + title.length + 2) * CHARACTER;
+  const longest = Math.floor(width / 3 / CHARACTER);
+  const shortName = name.length > longest ? `${name.slice(0, longest - 1)}…` : name;
+  const titleEnd = (shortName.length + title.length + 2) * CHARACTER;
   const mark = ({ from, to, texts }) =>
     el("path.pause", { d: `M${x(from)} ${base}H${Math.max(x(to), x(from) + 2)}` }, el("title", null, texts[0]));
 
@@ -290,7 +292,7 @@ function lane({ name, mode, rate }, samples, allPauses, { start, end, width, x, 
     el("path.area", { d: runs.map((run) => `M${x(run[0].time)} ${base}L${points(run)}V${base}Z`).join("") }),
     el("path.grid", { d: `M0 ${base + 0.5}H${width}` }),
     el("path.curve", { d: runs.map((run) => `M${points(run)}`).join("") }),
-    el("text", { x: 0, y }, el("tspan.label", null, name), title),
+    el("text", { x: 0, y }, el("tspan.label", null, shortName), title),
     visible.map(mark),
     labels(
       "text.pause-text",

@@ -115,6 +115,7 @@ pub(crate) fn keyspaces(
             min_in_sync: options.min_in_sync,
             default_level: options.default_level.to_string(),
             primary_zone: options.primary_zone.clone(),
+            zones: options.zones.to_string(),
             survival: status.survival.get(&keyspace.name).cloned(),
             levels: levels_of(options.mode),
             keys: is_size_known.then(|| groups.iter().map(|group| group.data.keys).sum()),

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 const SHORT_WINDOW: Duration = Duration::from_secs(5);
 /// Window of the share of answered calls, the staleness and the errors. A failover stays visible for this long.
 const LONG_WINDOW: Duration = Duration::from_secs(60);
-/// A lower rate per second comes from the long window, because the short one has too few calls for it.
+/// A rate per second that is lower in both windows comes from the long one, because the short one has too few calls.
 const LOW_RATE: f64 = 2.0;
 /// Order of the levels in the costs.
 const LEVELS: [&str; 7] = ["write", "transaction", "linearizable", "snapshot", "bounded", "session", "eventual"];
@@ -116,12 +116,13 @@ fn traffic_in(map: &ClusterMap, windows: &Windows<'_>, now: &Counters) -> Traffi
         outcomes.timed += long.latencies.count();
         outcomes.slow += long.slow;
 
+        let short_rate = per_second(short.answered(), windows.short.seconds);
         let long_rate = per_second(long.answered(), windows.long.seconds);
         traffic.costs.push(Cost {
             keyspace: name.clone(),
             mode: keyspace.options.mode.name(),
             level: level.clone(),
-            rate: if long_rate < LOW_RATE { long_rate } else { per_second(short.answered(), windows.short.seconds) },
+            rate: if short_rate.max(long_rate) < LOW_RATE { long_rate } else { short_rate },
             p50_ms: short.latencies.quantile_ms(0.5),
             p99_ms: short.latencies.quantile_ms(0.99),
             answered: answered_share(&long),
@@ -244,6 +245,23 @@ mod tests {
         assert_eq!((after_6_s.rate, after_6_s.answered), (10.0, Some(125.0 / 150.0)));
         assert_eq!(later.last().unwrap().answered, Some(1.0));
         assert_eq!(meter.readings.len(), 61);
+    }
+
+    #[test]
+    fn an_idle_minute_does_not_lower_the_rate_of_later_calls() {
+        let (map, start) = (Recording::healthy().map, Instant::now());
+        let rate_after_65_s = |total_at: fn(u64) -> u64| {
+            let mut meter = TrafficMeter::default();
+            let mut rate = 0.0;
+            for second in 0..=65 {
+                let counters = reading(total_at(second), 0, [0, 0]);
+                rate = meter.measure(&map, start + Duration::from_secs(second), counters).costs[0].rate;
+            }
+            rate
+        };
+        assert_eq!(rate_after_65_s(|second| 3 * second.saturating_sub(60)), 3.0);
+        assert_eq!(rate_after_65_s(|second| second / 10), 0.1);
+        assert_eq!(rate_after_65_s(|second| 100 * second.min(60)), 0.0);
     }
 
     #[test]

@@ -72,9 +72,10 @@ fn no_majority(_: &View<'_>, groups: &[&Group]) -> Problem {
 }
 
 fn no_primary(view: &View<'_>, groups: &[&Group]) -> Problem {
-    // Tell the operator what the groups are waiting for. A group in epoch 0 has never had a primary.
+    // Tell the operator what the groups are waiting for. Epoch 0 is that of a new group, unless no replica answers.
+    let is_new = |group: &Group| group.epoch == 0 && group.replicas.iter().any(|replica| replica.status.reachable);
     let needs_store = groups.iter().any(|group| matches!(group.mode(), Mode::Sync | Mode::Async));
-    let effect = if groups.iter().any(|group| group.epoch > 0 && group.live_in_sync() == 0) {
+    let effect = if groups.iter().any(|group| !is_new(group) && group.live_in_sync() == 0) {
         "Writes and linearizable reads wait until an in-sync replica is back."
     } else if needs_store && !view.snapshot.cluster.metadata {
         "Writes wait. In sync and async keyspaces, no backup replica can take over without the metadata store."
@@ -87,7 +88,7 @@ fn no_primary(view: &View<'_>, groups: &[&Group]) -> Problem {
 
 fn no_quorum(_: &View<'_>, groups: &[&Group]) -> Problem {
     let what = format!("{} fewer ready replicas than the write quorum.", groups_have(groups));
-    let effect = "Writes fail until more replicas answer. Eventual reads continue at the remaining replicas.";
+    let effect = "Writes fail until more replicas answer. Eventual reads need only one replica.";
     Problem::new("no-quorum", Critical, what, effect).runbook("process-down")
 }
 

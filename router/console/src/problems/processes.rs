@@ -110,7 +110,11 @@ pub(super) fn metadata(view: &View<'_>) -> Vec<Problem> {
     let mut problems = Vec::new();
     if !view.snapshot.cluster.metadata {
         let what = "The metadata store does not answer.";
-        let effect = "Reads and writes continue, but only raft and paxos groups can fail over.";
+        let effect = if view.groups.iter().all(|group| group.writable) {
+            "Reads and writes continue, but only raft and paxos groups can fail over."
+        } else {
+            "Only raft and paxos groups can fail over."
+        };
         let problem = Problem::new("metadata-unreachable", Critical, what, effect);
         // The lab has an embedded store instead of etcd.
         problems.push(if view.snapshot.lab.is_null() {

@@ -40,6 +40,34 @@ fn a_dead_node_is_reported_before_its_groups_and_the_effect_names_a_missing_stor
 }
 
 #[test]
+fn no_problem_promises_service_while_all_nodes_are_dead() {
+    let promises = |recording: Recording| {
+        let mut snapshot = recording.snapshot();
+        snapshot.cluster.metadata = false;
+        look(&snapshot).1.iter().filter(|problem| problem.effect.contains("continue")).count()
+    };
+    assert_eq!(promises(Recording::healthy()), 1);
+
+    let mut dead = (1..=3).fold(Recording::healthy().with_leaderless(), Recording::without_node);
+    // Only replicas report the epoch.
+    dead.status.groups.iter_mut().for_each(|group| group.epoch = 0);
+    assert!(look(&dead.snapshot()).1[3].effect.ends_with("until an in-sync replica is back."));
+    assert_eq!(promises(dead), 0);
+}
+
+#[test]
+fn a_keyspace_gets_a_shared_problem_without_the_groups_of_others() {
+    let snapshot = Recording::healthy().without_node(3).snapshot();
+    let view = View::of(&snapshot, |_| true);
+    let problems = find(&view);
+    let own = &by_keyspace(&view, &problems)[&"feed".to_owned()];
+    assert_eq!([&own[0].effect, &own[1].what], ["It holds replicas of 1 group.", "g2 has 2 of 3 replicas in sync."]);
+
+    let limited = View::of(&snapshot, |name| name == "orders");
+    assert!(by_keyspace(&limited, &find(&limited)).is_empty());
+}
+
+#[test]
 fn faults_that_stop_no_group_yet_are_warnings() {
     let mut recording = Recording::healthy();
     recording.status.nodes[1].peer_problem = Some("n1 cannot reach n2".to_owned());
