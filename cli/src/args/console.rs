@@ -13,4 +13,7 @@ pub struct ConsoleArgs {
     /// Port on 127.0.0.1 for the browser. Every user of this machine can connect to it
     #[arg(long, value_name = "PORT", default_value_t = 7481)]
     pub listen_port: u16,
+    /// Start even if the console cannot be reached yet
+    #[arg(long)]
+    pub no_check: bool,
 }

@@ -171,7 +171,10 @@ fn welcome(context: &Context, cluster: &LocalCluster, console: &RunningConsole, 
 
     let mut line = |name: &str, what: String| text.push_str(&format!("  {name:<9}{what}\n"));
     line("router", paint.cyan(&router.to_string()));
-    line("console", paint.cyan(&console.url()));
+    match args.tls {
+        None => line("console", paint.cyan(&console.url())),
+        Some(_) => line("console", format!("{}  (needs the variables below)", paint.cyan(&opener(console.address())))),
+    }
     for node in cluster.nodes() {
         line(&node.to_string(), address(cluster, node));
     }
@@ -196,6 +199,13 @@ fn welcome(context: &Context, cluster: &LocalCluster, console: &RunningConsole, 
         text.push_str("Type `kill n1` here to crash a node, and `restart n1` to start it again.\n");
     }
     text
+}
+
+/// Returns the command that opens an encrypted console. A browser has neither the authority nor a client certificate.
+fn opener(console: SocketAddr) -> String {
+    // No certificate names the unspecified address.
+    let host = if console.ip().is_unspecified() { "localhost".to_owned() } else { console.ip().to_string() };
+    format!("fulcrum console {host} --port {}", console.port())
 }
 
 fn address(cluster: &LocalCluster, node: NodeId) -> String {

@@ -8,10 +8,10 @@ use fulcrum_lab::local_cluster::{LocalCluster, LocalClusterOptions};
 use fulcrum_server::metrics::Metrics;
 use fulcrum_server::tls::{ClientCertificates, Tls as Encryption, TlsConfig};
 use fulcrum_test_support::process::Process;
-use fulcrum_test_support::wait::TIMEOUT;
+use fulcrum_test_support::wait::{TIMEOUT, until};
 use serde_json::Value;
 use std::io::{Read, Write};
-use std::net::TcpListener;
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -166,6 +166,57 @@ fn an_encrypted_cluster_accepts_only_clients_with_valid_certificates() {
     let plain = fulcrum(&["--router", &format!("http://{}", dev.router), "--tls-ca", &ca, "status"]);
     let said = String::from_utf8_lossy(&plain.stderr);
     assert!(plain.status.code() == Some(2) && said.contains("configured to use https"), "{said}");
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_command_that_dev_prints_opens_its_console_and_a_wrong_one_fails_at_once() {
+    let folder = tempfile::tempdir().unwrap();
+    let (dir, other) = (folder.path().join("certs"), folder.path().join("other"));
+    assert!(cert_dev(&dir, &[]).status.success() && cert_dev(&other, &[]).status.success());
+    let mut dev = Command::new(FULCRUM);
+    dev.args(["dev", "--nodes", "1", "--listen", "127.0.0.1:0", "--console-listen", "127.0.0.1:0", "--tls"]).arg(&dir);
+    let dev = Process::start(dev, &folder.path().join("dev.log")).unwrap();
+    dev.announcement(TIMEOUT).expect("the cluster starts in time");
+    let welcome = std::fs::read_to_string(folder.path().join("dev.out")).unwrap();
+    let between = |start: &str, end: &str| welcome.split_once(start).unwrap().1.split_once(end).unwrap().0;
+    let port = between("fulcrum console 127.0.0.1 --port ", " ");
+
+    let start = |port: &str, authority: &Path, identity: &Path, more: &[&str]| {
+        let mut console = Command::new(FULCRUM);
+        console.args(["console", "127.0.0.1", "--port", port, "--listen-port", "0", "--deadline", "60s"]).args(more);
+        console.env("FULCRUM_TLS_CA", authority.join("ca.pem"));
+        console
+            .env("FULCRUM_TLS_CERT", identity.join("client.pem"))
+            .env("FULCRUM_TLS_KEY", identity.join("client.key"));
+        let log = folder.path().join("console.log");
+        std::fs::write(&log, "").unwrap();
+        Process::start(console, &log).unwrap()
+    };
+    let address_of = |console: &Process| {
+        let announced = || Some(console.log().split_once("is at http://")?.1.split_once('/')?.0.to_owned());
+        until(TIMEOUT, announced).unwrap_or_else(|| panic!("{}", console.log()))
+    };
+
+    let reserved = fulcrum_api::sockets::ReservedPort::at(([127, 0, 0, 1], 0).into()).unwrap();
+    let closed = reserved.address().unwrap().port().to_string();
+    for (port, authority, identity, reason) in [
+        (port, &other, &dir, "not signed by the given authority"),
+        (port, &dir, &other, "does not trust the client's certificate"),
+        (between("FULCRUM_ROUTER=127.0.0.1:", "\n"), &dir, &dir, "another service listens there"),
+        (&closed, &dir, &dir, "refused"),
+    ] {
+        let mut console = start(port, authority, identity, &[]);
+        let exit = until(TIMEOUT, || console.exit_status()).and_then(|status| status.code());
+        assert!(exit == Some(6) && console.log().contains(reason), "{reason}: {exit:?}: {}", console.log());
+    }
+    // In the chart, the command starts beside a router that can still wait for etcd.
+    assert!(address_of(&start(&closed, &dir, &dir, &["--no-check"])).starts_with("127.0.0.1:"));
+
+    let console = start(port, &dir, &dir, &[]);
+    let mut browser = TcpStream::connect(address_of(&console)).unwrap();
+    browser.write_all(b"GET / HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").unwrap();
+    assert!(std::io::read_to_string(browser).unwrap().contains("<title>Fulcrum console"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

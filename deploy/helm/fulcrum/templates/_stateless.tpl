@@ -106,7 +106,7 @@ spec:
         - name: console
           image: {{ include "fulcrum.image" (dict "root" .root "image" .root.Values.image) }}
           imagePullPolicy: {{ .root.Values.image.pullPolicy }}
-          command: [fulcrum, console, 127.0.0.1, --tls-server-name={{ include "fulcrum.role" . }}]
+          command: [fulcrum, console, 127.0.0.1, --no-check, --tls-server-name={{ include "fulcrum.role" . }}]
           args: [--tls-ca=/etc/fulcrum/tls/ca.crt, --tls-cert=/etc/fulcrum/tls/tls.crt, --tls-key=/etc/fulcrum/tls/tls.key]
           {{- include "fulcrum.hookResources" . | nindent 10 }}
           securityContext:
