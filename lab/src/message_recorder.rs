@@ -48,6 +48,11 @@ impl Recorder {
         lock(&self.0).recording.draw(groups);
     }
 
+    /// Whether a running recording includes this group.
+    pub(crate) fn records(&self, group: GroupId) -> bool {
+        lock(&self.0).recording.records(group)
+    }
+
     /// Marks the start of a scenario's step. Returns the time of the mark, unless the recording has ended.
     pub(crate) fn mark_step(&self, text: &str) -> Option<Stamp> {
         lock(&self.0).recording.mark_step(text)

@@ -45,6 +45,7 @@ mod wait_die;
 mod write_skew;
 
 pub use report::{Curve, Outcome, Point, Report, StepReport, Verdict};
+pub(crate) use target::new_key;
 
 use crate::lab::Lab;
 use serde::Serialize;

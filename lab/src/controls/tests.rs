@@ -314,6 +314,30 @@ async fn a_write_is_recorded_from_the_router_to_every_replica_in_each_mode() {
 
 #[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
+async fn a_killed_coordinator_leaves_one_transaction_in_the_recorded_group() {
+    use crate::message_recorder::Kind;
+    let controls = start().await;
+    let (lab, map) = (&controls.lab, controls.lab.map().await.unwrap());
+    let group = map.group_of(map.keyspace_by_name("stock").unwrap().id, b"k").unwrap();
+    let began = Instant::now();
+    controls.apply("links", r#"{"from":1,"to":2,"delay_ms":1}"#).await;
+    let faults = controls.labels();
+    controls.apply("record", &json!({ "group": group }).to_string()).await;
+    controls.apply("coordinator", "{}").await;
+    assert_eq!(controls.labels(), faults);
+
+    let messages = lab.recorder().messages(began);
+    let prepares = Vec::from_iter(messages.iter().filter(|message| message.kind == Kind::Prepare));
+    assert!(prepares.len() == 2 && prepares.iter().any(|prepare| prepare.group == group), "{prepares:?}");
+    assert!(!messages.iter().any(|message| message.kind == Kind::Resolve), "{messages:?}");
+    eventually!("the groups finish without the coordinator", {
+        lab.recorder().messages(began).iter().any(|message| message.kind == Kind::Resolve)
+    });
+    lab.stop().await;
+}
+
+#[fulcrum_sim_hosts::test]
+#[ignore = "slow"]
 async fn the_console_serves_the_labs_page_and_limits_the_bodies_of_its_controls() {
     let lab = start().await.lab;
     let page = LabPage::start(&lab, SocketAddr::from(([127, 0, 0, 1], 0))).await.unwrap();

@@ -140,7 +140,7 @@ fn select_groups<'a>(status: &'a ClusterStatus, node: NodeId, wanted: &[(&str, R
 }
 
 /// Returns an unused key of `group` that begins with `name`. The group must be in `map`.
-pub(super) fn new_key(map: &ClusterMap, group: GroupId, name: &str) -> String {
+pub(crate) fn new_key(map: &ClusterMap, group: GroupId, name: &str) -> String {
     let keyspace = map.keyspace_of(group).expect("the group is in the map").id;
     loop {
         let key = format!("{name}/{}", NEXT_KEY.fetch_add(1, Ordering::Relaxed));

@@ -1,18 +1,20 @@
 //! A second router, whose coordinator the lab can kill. The first router serves the page and must survive.
 
+use super::state::{Link, all_links};
 use crate::lab::{KEYSPACES, Lab, LabError, connect};
 use crate::mutex::lock;
+use crate::scenarios::new_key;
 use fulcrum_client::Client;
 use fulcrum_os::{Clock, SystemClock};
-use futures::StreamExt;
-use futures::stream;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::time::Duration;
+use tokio::time::timeout;
 
-/// Number of concurrent transactions in [`Lab::kill_busy_coordinator`].
-const TRANSACTIONS: usize = 64;
-/// How long these transactions run before the coordinator is killed.
-const BUSY_FOR: Duration = Duration::from_millis(300);
+/// The delay of the links during [`Lab::kill_busy_coordinator`]. A group needs twice as long to replicate its vote.
+const DELAY: Duration = Duration::from_millis(200);
+/// The time from the start of that commit to the kill.
+const KILL_AFTER: Duration = Duration::from_millis(300);
 
 impl Lab {
     /// Starts the second router unless it runs. Returns a client that uses only this router.
@@ -55,30 +57,35 @@ impl Lab {
         crashed
     }
 
-    /// Starts the second router, and kills it while it coordinates transactions across groups.
+    /// Starts the second router, and kills it during the commit of one transaction across two groups. A running
+    /// recording provides one of the groups if it can, and gets a diagram of both.
     pub(crate) async fn kill_busy_coordinator(&self) -> Result<(), LabError> {
         let client = self.start_coordinator().await?;
-        let (keyspace, _) = KEYSPACES[0];
-        let transactions = stream::iter(0_u64..).for_each_concurrent(TRANSACTIONS, |number| {
-            let invoice = format!("invoice/{number}");
-            let payment = format!("payment/{number}");
-            let commit = client.commit().put(keyspace, invoice, "paid").put(keyspace, payment, "booked");
-            async {
-                // The pause keeps a transaction that fails at once from blocking the thread.
-                if commit.await.is_err() {
-                    tokio::time::sleep(BUSY_FOR).await;
-                }
-            }
-        });
-
-        let kill = async {
-            tokio::time::sleep(BUSY_FOR).await;
-            self.kill_coordinator().await;
-        };
-        tokio::select! {
-            () = transactions => {}
-            () = kill => {}
+        let map = self.map().await?;
+        let keyspaces = KEYSPACES.iter().filter_map(|(name, _)| map.keyspace_by_name(name));
+        let mut groups = Vec::new();
+        for keyspace in keyspaces.filter(|keyspace| keyspace.options.mode.is_strict()) {
+            groups.extend(keyspace.slots.sets().keys().map(|group| (*group, keyspace.name.as_str())));
         }
+        groups.sort_by_key(|(group, _)| !self.recorder().records(*group));
+        let [(home, of_home), (other, of_other), ..] = groups[..] else {
+            return Err(LabError("the lab's keyspaces lack 2 groups with transactions; play a scenario first".into()));
+        };
+        self.recorder().add_diagram(&[home, other]);
+        let invoice = client.commit().put(of_home, new_key(&map, home, "invoice"), "paid");
+        let commit = invoice.put(of_other, new_key(&map, other, "payment"), "booked");
+
+        // The links with a fault of the user keep it.
+        let mut links = all_links(&self.nodes());
+        self.change(|state| {
+            links.retain(|link| !state.links.contains_key(link));
+            state.set_links(links.clone(), Some(Link::Slow(DELAY)));
+        });
+        // The commit stays pending until the kill. Dropping it earlier would cancel it.
+        let mut commit = pin!(commit.into_future());
+        let _ = timeout(KILL_AFTER, &mut commit).await;
+        self.kill_coordinator().await;
+        self.change(|state| state.set_links(links, None));
         Ok(())
     }
 }
