@@ -222,11 +222,14 @@ test("a leaderless keyspace has ready replicas, no problem, and siblings in the 
   await shows(page, "#headline", /^All groups of carts accept writes$/);
   await eventually(async () => assert.equal(await page.locator(".cell.backup", { hasText: "ready" }).count(), 9));
   assert.doesNotMatch(await page.textContent("#problems"), /no primary/);
-  for (const value of ["milk", "eggs"]) await lab.cli("put", "carts", "cart", value, "--blind", "--write-quorum", "3");
+  const put = (...value) => lab.cli("put", "carts", "cart", ...value, "--blind", "--write-quorum", "3");
+  await put("milk");
+  await put("eggs", "--ttl", "1h");
   await page.fill("#search [name=prefix]", "cart");
   await button("List").click();
   await shows(page, "#key-list", /cart2 siblings/);
   await shows(page, "#receipt", /(milkeggs|eggsmilk).*2 concurrent values/);
+  await shows(page, "#receipt .about", /^size4 B of text; 4 B of textexpires(never; .* UTC|.* UTC; never)$/);
   await page.selectOption("#filter", "");
 });
 
@@ -250,7 +253,7 @@ test("after a scenario, the page shows a loss in another keyspace, and dismisses
   }
   await shows(page, "#problems", /feed lost \d+ acknowledged write/);
   await shows(page, "#fact-lost", /^[1-9]/);
-  await shows(page, "#losses", /^feed lost [1-9]\d* write/);
+  await shows(page, "#losses", /^feed lost [1-9]\d* write.*before any backup had the data: n\d cut off\.$/);
   await page.evaluate(() => scrollTo(0, 0));
   await picture(page, "lost-writes");
 
@@ -281,6 +284,61 @@ test("a tab without the key does not deny the recording", NEEDS_IDLE, async () =
   await stranger.goto(`${stranger.url()}#key=0123`);
   await shows(stranger, "#diagram", /cannot load the messages.*the key is wrong/);
   await stranger.close();
+});
+
+test("at 1,280 px, a step's link shows its messages in the window, also after a recording", NEEDS_IDLE, async (t) => {
+  await page.setViewportSize({ width: 1280, height: 800 });
+  t.after(() => page.setViewportSize({ width: 1440, height: 900 }));
+  await page.click("#record");
+  await button("Stop recording").click();
+  await shows(page, "#record", /^Record/);
+
+  await page.locator(".steps .link").nth(1).click();
+  await shows(page, "#diagram .pill.title", /^Cut one replica off/);
+  await isInView(page, "#diagram .pill.title >> nth=0");
+  await shows(page, "#live", /ago$/);
+  assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), 1280);
+  assert.ok(await page.locator("nav").evaluate((links) => links.scrollWidth === links.clientWidth));
+  await picture(page, "step-after-recording");
+  await button("Show my recording").click();
+  assert.equal(await page.locator("#diagram .pill.title").count(), 0);
+  await button("Back to live").click();
+
+  const other = await openPage(browser, lab.url);
+  t.after(() => other.close());
+  await other.locator(".steps .link").first().click();
+  await shows(other, ".notices", /does not have the messages of this step/);
+});
+
+test("the state before a kill has the live primary, and its log of that moment", async () => {
+  const stateBefore = (events) =>
+    page.evaluate(async (all) => {
+      const modules = await Promise.all(["lab/steps", "lab/drawing", "dom"].map((name) => import(`./${name}.js`)));
+      const { stepsOf, layOut, drawing, draw } = Object.assign({}, ...modules);
+      const figure = document.createElement("div");
+      const layout = layOut(stepsOf(all, [1], { replication: true }), 900);
+      draw(figure, drawing(layout, { first: 0, current: 0, height: 400 }));
+      return [...figure.querySelectorAll(".before :is(.role, title)")].map((text) => text.textContent);
+    }, events);
+  const primary = { type: "replica", at: "n1", group: 1, role: "primary", epoch: 1, epoch_starts: [[1, 1]] };
+  const withLog = (last) => ({ ...primary, at_us: last, last, commit: last });
+  const kill = { type: "faults", at_us: 30, labels: ["n1 killed"], killed: [1], paused: [], in_lost_zone: [] };
+
+  const texts = await stateBefore([withLog(10), withLog(20), kill]);
+  assert.deepEqual([texts[0], texts.at(-1)], ["primary, epoch 1", "entry 20 of epoch 1, committed"]);
+  const earlierPause = { ...kill, at_us: 0, labels: ["n1 paused"], killed: [], paused: [1] };
+  assert.equal((await stateBefore([earlierPause, withLog(10)]))[0], "paused");
+});
+
+test("the plot explains a curve that falls", async () => {
+  const textOf = (counts) =>
+    page.evaluate(async (all) => {
+      const points = all.map((current, index) => ({ after_ms: 5 * index, reads: 3, current }));
+      const run = { steps: [{ curves: [{ mode: "sync", points }] }] };
+      return JSON.stringify((await import("./lab/plot.js")).plot(run, 900));
+    }, counts);
+  assert.match(await textOf([1, 3, 2]), /machine was busy/);
+  assert.doesNotMatch(await textOf([1, 3, 3]), /machine was busy/);
 });
 
 test("a control needs the key and the page's own origin", async () => {

@@ -31,7 +31,7 @@ export function control(path, body) {
   post(path, body).catch((error) => showError(error.message));
 }
 
-function showError(message) {
+export function showError(message) {
   lastError = message;
   change();
 }

@@ -6,9 +6,9 @@
 import { card, el, icon, remembered, segments } from "../dom.js";
 import { list, number } from "../format.js";
 import { change, view } from "../view.js";
-import { control, hasLabKey } from "./controls.js";
+import { control, hasLabKey, showError } from "./controls.js";
 import { drawing, lastVisible, layOut } from "./drawing.js";
-import { follow, recording } from "./recording.js";
+import { hasSteps, recording, showLatest, shownRecording, showPlayed } from "./recording.js";
 import { stepsOf } from "./steps.js";
 
 /** How long slow motion shows a step with a sentence in the margin, and any other step. */
@@ -16,6 +16,7 @@ const MAJOR_MS = 1800;
 const MINOR_MS = 500;
 /** The `scroll-padding-top` of base.css. */
 const SCROLL_PADDING = 72;
+const NO_MESSAGES = "This tab does not have the messages of this step. Play the scenario again to record them.";
 const ICONS = {
   back: "M12 5l-5 5 5 5",
   forward: "M8 5l5 5-5 5",
@@ -61,8 +62,8 @@ export function keepingDrawingInView(redraw) {
 
 /** `width` is the room inside the card. `busy` disables the start of a recording. */
 export function diagram(state, width, busy) {
-  const summary = state.lab.recording;
-  if (hasLabKey()) follow(summary);
+  const latest = state.lab.recording;
+  const summary = shownRecording(state.lab);
   if (replay.id !== summary.id) {
     pause();
     replay = { id: summary.id, tab: 0, first: 0, current: null, options: {} };
@@ -71,10 +72,11 @@ export function diagram(state, width, busy) {
   const groups = summary.diagrams[replay.tab];
   const layout = groups && layoutOf(groups, summary, width);
   const group = state.groups.find(({ id }) => id === view.group) ?? state.groups[0];
-  const tools = el("div.tools", null, tabs(summary), group && recordButton(summary, group, busy));
+  const back = summary.id !== latest.id && el("button.quiet", { onclick: showLatest }, "Show my recording");
+  const tools = el("div.tools", null, tabs(summary), group && recordButton(latest, group, busy), back);
   return card(
     "diagram",
-    { title: "Messages", note: subject(state.lab), tools },
+    { title: "Messages", note: subject(state.lab, summary), tools },
     layout?.rows.length ? figure(layout, summary) : el("p.none", null, placeholder(summary)),
     layout && el("div.options", null, legend(layout), optionButtons(summary)),
     el("p.note", { hidden: !remark(summary) }, remark(summary)),
@@ -82,8 +84,8 @@ export function diagram(state, width, busy) {
 }
 
 /** Names the recorded scenario, because the page can already explain the next one. Many tabs leave less room. */
-function subject({ run, scenarios, recording: { diagrams } }) {
-  const played = recording.events.some(({ type }) => type === "step") && scenarios.find(({ id }) => id === run?.id);
+function subject({ run, scenarios }, { diagrams }) {
+  const played = hasSteps() && scenarios.find(({ id }) => id === run?.id);
   return [played && `of “${played.title}”. `, diagrams.length < 2 && "Time runs downwards, not to scale."];
 }
 
@@ -160,9 +162,12 @@ function play(index) {
   select(index);
 }
 
-/** Moves the diagram to the start of a step of the scenario. */
-export function showScenarioStep(number) {
+/** Brings the diagram into the window, and moves it to the start of a step of the lab's last run. */
+export function showScenarioStep(lab, number) {
+  showPlayed(lab);
+  showDiagram();
   const [row, next] = cached.layout?.rows.filter(({ title }) => title).slice(number) ?? [];
+  showError(!row && hasLabKey() ? NO_MESSAGES : null);
   if (!row) return;
   pause();
   const current = Math.min(lastVisible(cached.layout, row.index, rowsHeight()), (next?.index ?? Infinity) - 1);
@@ -237,7 +242,8 @@ function replayControls(current, last, toggle) {
 function tabs({ diagrams }) {
   const name = (ids) => {
     const replica = recording.events.find(({ type, group }) => type === "replica" && group === ids[0]);
-    return replica ? `${replica.keyspace} (${replica.mode})` : list(ids.map((id) => `g${id}`));
+    const isAmbiguous = diagrams.some((other) => other.length < ids.length && other[0] === ids[0]);
+    return replica && !isAmbiguous ? `${replica.keyspace} (${replica.mode})` : list(ids.map((id) => `g${id}`));
   };
   const choose = (tab) => {
     pause();

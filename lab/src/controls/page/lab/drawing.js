@@ -102,7 +102,7 @@ export function drawing(layout, { first, current, height, select }) {
 
   const isVisible = (message) => (message.arrivalStep ?? -1) >= first;
   const earlier = rows.slice(Math.max(0, first - EARLIER_ROWS), first).filter((row) => row.messages?.some(isVisible));
-  const before = rows[first - 1]?.world ?? { ...rows[0].world, replicas: new Map() };
+  const before = rows[first].worldBefore;
   const arrows = [...earlier, ...visible].flatMap(
     (row) => row.messages?.map((message) => arrow(row, message, frame)) ?? [],
   );

@@ -16,16 +16,31 @@ const DISMISS = "Accept the loss and end its warning. The loss certificates stay
  * @property {boolean} closed
  */
 
+/** @typedef {{ label: string, from_ms: number, to_ms: number | null }} Fault */
+/** @typedef {{ group: number, epoch: number, at_ms: number, pause_ms: number }} Failover */
+
 /**
- * @param {{ certificates: Certificate[] }} state
+ * Whether a fault was in effect during the pause of a failover.
+ * @param {Fault} fault
+ * @param {Failover} failover
+ */
+const isDuring = ({ from_ms, to_ms }, { at_ms, pause_ms }) => from_ms <= at_ms && at_ms - pause_ms <= (to_ms ?? at_ms);
+
+/**
+ * @param {{ certificates: Certificate[], failovers: Failover[], lab: { faults: Fault[] } }} state
  * @param {boolean} locked Disables the button.
  */
-export function losses({ certificates }, locked) {
+export function losses({ certificates, failovers, lab }, locked) {
   const open = certificates.filter(
     ({ keyspace, acknowledged_lost, closed }) => keyspace && acknowledged_lost && !closed,
   );
   const keyspaces = list([...new Set(open.map(({ keyspace }) => keyspace))]);
   const lost = open.reduce((total, certificate) => total + certificate.acknowledged_lost, 0);
+  const losing = failovers.filter(({ group, epoch }) =>
+    open.some((certificate) => certificate.group === group && certificate.new_epoch === epoch),
+  );
+  const faults = lab.faults.filter((fault) => losing.some((failover) => isDuring(fault, failover)));
+  const causes = faults.length > 0 && `: ${list([...new Set(faults.map(({ label }) => label))])}`;
 
   const expand = () => change({ expanded: { ...view.expanded, certificates: true } });
   const dismiss = () => control("dismiss", { losses: open.map(({ group, new_epoch }) => [group, new_epoch]) });
@@ -35,5 +50,6 @@ export function losses({ certificates }, locked) {
     el("b.bad", null, `${keyspaces} lost ${plural(lost, "write")}`),
     el("a.link", { href: "#certificates", onclick: expand }, "Show keys"),
     el("button.quiet", { title: DISMISS, off: locked, onclick: dismiss }, "Dismiss"),
+    el("span.note", null, "A primary failed before any backup had the data", causes, "."),
   );
 }

@@ -35,7 +35,7 @@ export function plot(run, width) {
   const drawing = { viewBox: `0 0 ${width} ${HEIGHT}`, role: "img", "aria-label": curves.map(inWords).join(" ") };
 
   const reads = sum(curves, ({ points }) => sum(points, (point) => point.reads));
-  const isBusy = curves.some(({ points }) => measured(points).length < points.length);
+  const isBusy = curves.some(({ points }) => measured(points).length < points.length || falls(points));
   const note =
     `${number(reads)} reads. Region a serves its own write at once. Each rise is a message that reaches another ` +
     "region. The curves are drawn slightly apart, so that equal ones stay visible.";
@@ -43,11 +43,17 @@ export function plot(run, width) {
     "plot",
     header,
     el("div.chart", null, el("ul.legend", null, curves.map(legend)), el("svg", drawing, axes(times, scale), lines)),
-    el("p.note", null, note, isBusy && " This machine was busy, so some times have no reads."),
+    el("p.note", null, note, isBusy && " This machine was busy and missed some reads, so a curve falls or has gaps."),
   );
 }
 
 const measured = (points) => points.filter(({ reads }) => reads > 0);
+
+/** No replica returns to an older value. A share falls only if two times have the reads of different writes. */
+function falls(points) {
+  const shares = measured(points).map(({ reads, current }) => current / reads);
+  return shares.some((share, index) => share < shares[index - 1]);
+}
 
 function inWords({ mode, points }) {
   const share = ({ after_ms, reads, current }) => `${percent(current / reads)} at ${after_ms} ms`;

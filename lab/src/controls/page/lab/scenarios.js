@@ -150,7 +150,7 @@ function stepOf(text, index, run, history) {
   const isKnown = hasState(end, history);
   const label = `Began ${seconds} of the run. Show its messages${isKnown ? ", and the page at its end" : ""}`;
   const show = () => {
-    showScenarioStep(index);
+    showScenarioStep(history.live.lab, index);
     if (isKnown) showMoment(end, history);
     else showLive();
   };

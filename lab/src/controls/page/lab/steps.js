@@ -1,7 +1,7 @@
 // Arranges a recording as the steps and the lines of one diagram. Each step is one row of the picture.
 //
 // A lane is the vertical line of a replica, a router or the metadata store. The `world` of a step holds the states of
-// the replicas after it, and the faults. Its `type` is one of these:
+// the replicas after it, and the faults. Its `worldBefore` holds those just before it. Its `type` is one of these:
 //
 //   send     a message leaves a lane, or several copies of it do
 //   arrive   a message reaches a lane
@@ -60,7 +60,7 @@ class StepBuilder {
         if (this.groups.includes(event.group)) this.replica(event);
         return;
       case "faults":
-        return this.faults(event);
+        return this.faults(event, id === 0);
       case "crashed":
         this.band(event, { began: ["coordinator killed"], ended: [] });
         return this.update({ crashed: [...this.world.crashed, event.at] });
@@ -81,7 +81,8 @@ class StepBuilder {
   }
 
   push(event, step) {
-    this.steps.push({ ...step, at_us: event.at_us, lamport: event.lamport, world: this.world });
+    const { world } = this;
+    this.steps.push({ ...step, at_us: event.at_us, lamport: event.lamport, worldBefore: world, world });
   }
 
   /** Changes the world. Unless the last step has caused the change, it appears with the next step. */
@@ -96,10 +97,12 @@ class StepBuilder {
     this.push(event, { type: "band", ...step });
   }
 
-  faults(event) {
+  /** The first event of a recording has the faults that began before it. */
+  faults(event, isFirstEvent) {
     const before = this.world.faults.labels;
     const began = event.labels.filter((label) => !before.includes(label));
     const ended = before.filter((label) => !event.labels.includes(label));
+    if (isFirstEvent) this.update({ faults: event });
     if (began.length || ended.length) this.band(event, { began, ended });
     this.update({ faults: event });
   }
