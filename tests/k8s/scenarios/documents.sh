@@ -1,4 +1,4 @@
-# Runs the commands of the chart's README and of the guide's section on Kubernetes, as they are written.
+# Runs the commands of the chart's README and of the guides on Kubernetes, as they are written.
 
 # The documents use the default images, and write files to the current folder.
 tests/k8s/image.sh quay.io/coreos/etcd:v3.5.37 "$(type -P "${FULCRUM_ETCD:-etcd}")" >"$K8S_RUN/image.tar"
@@ -27,12 +27,12 @@ kubectl exec fulcrum-shard-node-0 -- sh -c "$hook"'; echo "$answer"' can-stop fu
 start_over
 
 step "the guide"
-sed -n '/^## On Kubernetes/,/^### Certificates/p' "$root/docs/guides/deploy.md" | follow "$placeholders"
+follow "$placeholders" <"$root/docs/guides/kubernetes.md"
 in_router() { kubectl exec deployment/fulcrum-router -- fulcrum --deadline 30s "$@"; }
 in_router put orders key value >/dev/null
 for section in Upgrades "More or fewer" "Taking a machine"; do
     step "the guide: $section"
-    sed -n "/^### $section/,/^##/p" "$root/docs/guides/deploy.md" | follow "$placeholders"
+    sed -sn "/^## $section/,/^##/p" "$root"/docs/guides/kubernetes-{changes,machines}.md | follow "$placeholders"
 done
 eventually 300 rolled_out
 eventually 120 in_router node can-stop

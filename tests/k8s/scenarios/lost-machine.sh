@@ -28,7 +28,7 @@ eventually 60 eval '[ "$(query "max(fulcrum_placement_metadata_members_silent)")
 
 step "follow the guide, with the control plane as the new machine"
 kubectl taint nodes --selector node-role.kubernetes.io/control-plane node-role.kubernetes.io/control-plane- >/dev/null
-sed -n '/^### A lost machine/,/^##/p' docs/guides/deploy.md | follow "s/MACHINE/$lost/; s/fulcrum-shard-node-1/$pod/"
+sed -n '/^## A lost machine/,/^##/p' docs/guides/kubernetes-machines.md | follow "s/MACHINE/$lost/; s/fulcrum-shard-node-1/$pod/"
 settled
 eventually 90 is_complete
 eventually 90 client node can-stop
