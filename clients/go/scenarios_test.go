@@ -1,6 +1,6 @@
 package fulcrum_test
 
-// Runs the scenarios that all packages share. clients/README.md describes their format.
+// Runs the scenarios that all packages share. internals/packages.md describes their format.
 
 import (
 	"cmp"

@@ -16,7 +16,7 @@ import (
 
 var survive = flag.Bool("survive", false, "run the workload of `cargo xtask clients survival`; needs -router")
 
-// TestSurvival is the workload that clients/README.md describes. No call may fail.
+// TestSurvival is the workload that clients/rust/tests/survival/workload.rs defines. No call may fail.
 func TestSurvival(t *testing.T) {
 	if !*survive {
 		t.Skip("`cargo xtask clients survival` runs this test")

@@ -2,7 +2,7 @@
 //!
 //! The command builds the packages and then runs their tests, in parallel if the machine has enough cores. [`survival`]
 //! runs last and alone, because no call of it may miss its deadline.
-//! `clients/README.md` describes the tests that the packages share.
+//! `internals/packages.md` describes the tests that the packages share.
 
 pub(crate) mod released;
 mod survival;

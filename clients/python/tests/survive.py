@@ -1,4 +1,7 @@
-"""The survival workload of `clients/README.md`: 3 threads, 3 asyncio tasks, and 2 threads in a forked child."""
+"""The workload that `clients/rust/tests/survival/workload.rs` defines.
+
+Its workers are 3 threads, 3 asyncio tasks, and 2 threads in a forked child.
+"""
 
 import asyncio
 import multiprocessing

@@ -1,4 +1,4 @@
-"""Runs the scenarios that all packages share. `clients/README.md` describes their format."""
+"""Runs the scenarios that all packages share. `internals/packages.md` describes their format."""
 
 import asyncio
 import json

@@ -1,4 +1,5 @@
-// The workload of `cargo xtask clients survival`, which clients/README.md describes. No call may fail.
+// The workload of `cargo xtask clients survival`, which clients/rust/tests/survival/workload.rs defines.
+// No call may fail.
 
 import assert from 'node:assert/strict';
 import { setTimeout as sleep } from 'node:timers/promises';

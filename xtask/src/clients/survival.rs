@@ -1,7 +1,7 @@
 //! Injects faults into a cluster while the workloads of all client packages run, and then compares their counters.
 //!
-//! `clients/README.md` defines the workload. After each fault, every worker must continue. At the end, each counter must
-//! equal the number of writes that its worker saw acknowledged.
+//! `clients/rust/tests/survival/workload.rs` defines the workload. After each fault, every worker must continue. At
+//! the end, each counter must equal the number of writes that its worker saw acknowledged.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

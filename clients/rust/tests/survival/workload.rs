@@ -1,4 +1,6 @@
-//! The workload that `cargo xtask clients survival` runs during faults. `clients/README.md` defines it.
+//! The workload that `cargo xtask clients survival` runs during faults.
+//!
+//! This file defines it, and the other packages repeat it. `internals/packages.md` describes the test.
 
 use fulcrum_api::task;
 use fulcrum_client::{ChangeKind, Client, Config, Error, WatchEvent, WatchEvents};

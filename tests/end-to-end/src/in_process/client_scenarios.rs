@@ -1,4 +1,4 @@
-//! Runs `clients/scenarios.json` against the Rust package. `clients/README.md` defines the format.
+//! Runs `clients/scenarios.json` against the Rust package. `internals/packages.md` defines the format.
 
 use super::support::{channel, connect, create, start};
 use bytes::Bytes;
