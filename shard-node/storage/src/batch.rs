@@ -4,7 +4,7 @@
 //! A batch consists of cleared ranges and of changes to single keys. The clears apply first: clearing a range drops the
 //! earlier changes within it, so all remaining changes are newer.
 
-use super::changes::{Changes, Location, OVERHEAD_BYTES};
+use super::changes::{ChangeRef, Changes, Location, OVERHEAD_BYTES};
 use super::keys::group_of;
 use super::space::Space;
 use bytes::Bytes;
@@ -12,8 +12,8 @@ use fulcrum_types::{Direction, GroupId, KeyRange};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Changes in the direction of a walk: a key, and its new value or `None` for a removal.
-pub(super) type ChangeIter<'a> = Box<dyn Iterator<Item = (Bytes, Option<Bytes>)> + 'a>;
+/// Changes in the direction of a walk.
+pub(super) type ChangeIter<'a> = Box<dyn Iterator<Item = ChangeRef<'a>> + 'a>;
 
 /// Changes by key: a new value, or `None` for a removal. The last change of a key wins. A batch can also clear whole
 /// ranges.

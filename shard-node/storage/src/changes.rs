@@ -16,6 +16,7 @@ mod buffer;
 
 pub use buffer::Location;
 
+use super::cursor::RecordRef;
 use super::keys::{GENERATION_END, GROUP_BYTES, StateKind, group_of};
 use buffer::Buffer;
 use bytes::Bytes;
@@ -91,8 +92,42 @@ impl Key {
 
     /// Returns the whole key, including its group id.
     fn to_vec(&self, group: u64) -> Vec<u8> {
-        let words = [group, self.head.0, self.head.1, self.head.2].map(u64::to_be_bytes);
-        [&words.as_flattened()[..self.head_len()], self.tail()].concat()
+        let mut key = Vec::with_capacity(HEAD_END + 1 + self.tail().len());
+        self.write(group, &mut key);
+        key
+    }
+
+    /// Replaces the content of a buffer with the whole key.
+    fn write(&self, group: u64, to: &mut Vec<u8>) {
+        // A copy of a fixed length needs no call.
+        to.clear();
+        to.extend_from_slice([group, self.head.0, self.head.1, self.head.2].map(u64::to_be_bytes).as_flattened());
+        to.truncate(self.head_len());
+        if let Some(tail) = &self.tail {
+            to.extend_from_slice(&tail.0);
+        }
+    }
+}
+
+/// A change that a walk has found.
+#[derive(Clone, Copy)]
+pub(super) struct ChangeRef<'a> {
+    group: u64,
+    key: &'a Key,
+    value: &'a Value,
+    small: &'a Buffer,
+}
+
+impl<'a> ChangeRef<'a> {
+    /// Replaces the content of a buffer with the key.
+    pub(super) fn write_key(self, to: &mut Vec<u8>) {
+        self.key.write(self.group, to);
+    }
+
+    /// Returns the change as a record, given the result of [`ChangeRef::write_key`].
+    pub(super) fn record(self, key: &'a [u8]) -> RecordRef<'a> {
+        let owner = if let Value::Large(value) = self.value { Some(&**value) } else { None };
+        RecordRef::new(key, self.value.bytes(self.small), owner)
     }
 }
 
@@ -418,9 +453,9 @@ impl Changes {
         start: &[u8],
         end: &[u8],
         direction: Direction,
-    ) -> impl Iterator<Item = (Bytes, Option<Bytes>)> + use<'_> {
+    ) -> impl Iterator<Item = ChangeRef<'_>> + use<'_> {
         let changes = self.walk(&bounds(group, start, end), direction);
-        changes.map(move |(key, value, small)| (key.to_vec(group).into(), value.to_bytes(small)))
+        changes.map(move |(key, value, small)| ChangeRef { group, key, value, small })
     }
 
     /// Returns the newest change of each key, with the buffer of its layer.
@@ -433,18 +468,21 @@ impl Changes {
             let changes = direction.order(layer.by_key.range((bounds.0.as_ref(), bounds.1.as_ref())));
             changes.map(move |(key, change)| (key, &change.value, &layer.small)).peekable()
         };
-        let mut newest = open(self);
-        let mut older: Vec<_> = self.layers().skip(1).map(open).collect();
+        // Most layers are small, and have no change in the range.
+        let mut layers = self.layers().map(open).filter_map(|mut layer| layer.peek().is_some().then_some(layer));
+        let mut newest = layers.next();
+        let mut older: Vec<_> = layers.collect();
 
         from_fn(move || {
+            let newest = newest.as_mut()?;
             if older.is_empty() {
                 return newest.next();
             }
-            let keys = once(&mut newest).chain(&mut older).filter_map(|layer| Some(layer.peek()?.0));
+            let keys = once(&mut *newest).chain(&mut older).filter_map(|layer| Some(layer.peek()?.0));
             let next = if direction == Direction::Forward { keys.min()? } else { keys.max()? };
 
             // All layers must pass this key.
-            let layers = once(&mut newest).chain(&mut older);
+            let layers = once(newest).chain(&mut older);
             layers.filter_map(|layer| layer.next_if(|(key, ..)| *key == next)).reduce(|newer, _| newer)
         })
     }
@@ -486,6 +524,10 @@ mod tests {
         key
     }
 
+    fn copy(change: ChangeRef<'_>) -> (Bytes, Option<Bytes>) {
+        (change.key.to_vec(0).into(), change.value.to_bytes(change.small))
+    }
+
     #[test]
     fn changes_agree_with_a_map_of_bytes() {
         let mut random = Rng::with_seed(1);
@@ -504,7 +546,7 @@ mod tests {
             let end = end.max(start.clone());
             let is_within = |key: &Bytes| *key >= start && (end.is_empty() || *key < end);
             let expected = model.clone().into_iter().filter(|(key, _)| is_within(key));
-            assert!(changes.range(0, &start, &end, Direction::Forward).eq(expected), "{start:?} to {end:?}");
+            assert!(changes.range(0, &start, &end, Direction::Forward).map(copy).eq(expected), "{start:?} to {end:?}");
         }
         let sizes = model.iter().map(|(key, value)| key.len() + value.as_ref().map_or(0, Bytes::len));
         assert_eq!(changes.bytes(), sizes.sum::<usize>());
@@ -637,7 +679,7 @@ mod tests {
             assert!(layered.all(0).eq(flat.all(0)));
             let start = numbered(random.u32(..3_000));
             let reversed = flat.range(0, &start, &[], Direction::Reverse);
-            assert!(layered.range(0, &start, &[], Direction::Reverse).eq(reversed));
+            assert!(layered.range(0, &start, &[], Direction::Reverse).map(copy).eq(reversed.map(copy)));
         }
     }
 }

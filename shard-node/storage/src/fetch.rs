@@ -20,6 +20,7 @@
 //! pool:                  +--> loads the block into the cache --wake---+
 //! ```
 
+use crate::cursor::RecordRef;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, VecDeque};
@@ -57,6 +58,27 @@ thread_local! {
 pub struct Fetch {
     /// `None` until the first miss, so that a read from memory allocates nothing.
     misses: Option<Box<Misses>>,
+    /// See [`Fetch::expect`].
+    expected: WalkSize,
+}
+
+/// How much a walk reads.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct WalkSize {
+    pub(super) records: usize,
+    pub(super) bytes: usize,
+}
+
+impl WalkSize {
+    pub(super) fn add(&mut self, record: &RecordRef<'_>) {
+        self.records += 1;
+        self.bytes += record.read_bytes();
+    }
+
+    /// Whether one of the two figures has reached that of `limit`.
+    pub(super) fn reaches(self, limit: Self) -> bool {
+        self.records >= limit.records || self.bytes >= limit.bytes
+    }
 }
 
 #[derive(Debug, Default)]
@@ -94,6 +116,16 @@ impl Fetch {
         is_complete.then_some(result)
     }
 
+    /// Announces that the next walk of the running attempt ends after so many records or bytes. The pool then loads all
+    /// of them after the first miss. Does nothing outside an attempt.
+    pub fn expect(records: usize, bytes: usize) {
+        RUNNING.with_borrow_mut(|running| {
+            if let Some(fetch) = running {
+                fetch.expected = WalkSize { records, bytes };
+            }
+        });
+    }
+
     /// Forgets the misses of earlier attempts, after a read has advanced beyond them.
     pub fn forget_earlier(&mut self) {
         if let Some(misses) = &mut self.misses {
@@ -110,7 +142,7 @@ impl Fetch {
 
     /// Ends the attempt. Returns whether it has found everything.
     pub fn end(&mut self) -> bool {
-        let Some(Fetch { misses: Some(mut misses) }) = RUNNING.take() else {
+        let Some(Fetch { misses: Some(mut misses), .. }) = RUNNING.take() else {
             return true;
         };
         if misses.latest.is_empty() {
@@ -123,6 +155,11 @@ impl Fetch {
         self.misses = Some(misses);
         false
     }
+}
+
+/// Returns what the running attempt has announced, or else zeros.
+pub(super) fn expected() -> WalkSize {
+    RUNNING.with_borrow(|running| running.as_ref().map(|fetch| fetch.expected).unwrap_or_default())
 }
 
 /// Records that a block is not in memory. Returns whether the caller must wait for it all the same.

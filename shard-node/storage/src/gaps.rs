@@ -16,6 +16,7 @@
 //! later walks:  read a and the first x, and seek to k
 //! ```
 
+use super::cursor::{Cursor, RecordRef};
 use super::error::StorageError;
 use super::reader::Record;
 use bytes::Bytes;
@@ -162,40 +163,43 @@ pub(super) struct Walk<'a, F, I> {
     /// Returns the records of a part of the range. A record must stay dead until its key is put again.
     seek: F,
     records: I,
+    /// The current record, if the walk has jumped behind it.
+    skipped: Option<Record>,
     /// `None` after a live record.
     run: Option<DeadRun>,
     /// The work of all dead records so far.
     dead_work: usize,
 }
 
-impl<'a, F: Fn(&KeyRange) -> I, I> Walk<'a, F, I> {
+impl<'a, F: Fn(&KeyRange) -> I, I: Cursor> Walk<'a, F, I> {
     pub(super) fn new(gaps: &'a RefCell<Gaps>, range: KeyRange, direction: Direction, seek: F) -> Self {
-        Self { gaps, records: seek(&range), range, direction, seek, run: None, dead_work: 0 }
+        Self { gaps, records: seek(&range), skipped: None, range, direction, seek, run: None, dead_work: 0 }
     }
 
     /// Ends the run of dead records, and records it if the walk has met many of them.
-    fn pass_live(&mut self, key: &Bytes) {
+    fn pass_live(&mut self) {
         let Some(run) = self.run.take() else { return };
         if run.work >= SHORT_GAP_WORK && self.dead_work >= SCATTERED_WORK {
-            self.gaps.borrow_mut().insert(run.from, self.direction.before(key), run.hidden);
+            self.gaps.borrow_mut().insert(run.from, self.direction.before(self.records.record().key), run.hidden);
         }
     }
 
-    /// Jumps over the gaps at a dead record, or adds the record to the current run. After a jump, `record` stands for
-    /// all skipped records, and gets their highest hidden version.
-    fn pass_dead(&mut self, record: &mut Record) {
+    /// Jumps over the gaps at a dead record, or adds the record to the current run. After a jump, the record stands for
+    /// all skipped ones, and gets their highest hidden version.
+    fn pass_dead(&mut self) {
+        let record = self.records.record();
         self.dead_work += record.work();
         let direction = self.direction;
         let mut gaps = self.gaps.borrow_mut();
-        let mut run = self.run.take().unwrap_or_else(|| DeadRun::starting_at(direction.before(&record.key)));
+        let mut run = self.run.take().unwrap_or_else(|| DeadRun::starting_at(direction.before(record.key)));
 
         // Within a known gap, continue behind it. The run before it becomes an adjoining gap.
-        if let Some(jump) = gaps.jump_from(&record.key, direction) {
+        if let Some(jump) = gaps.jump_from(record.key, direction) {
             if direction.compare(&run.from, &jump.entry).is_lt() {
                 gaps.insert(run.from, jump.entry, run.hidden);
             }
+            self.skipped = Some(Record { hidden: jump.hidden, ..record.to_record() });
             self.records = (self.seek)(&self.range.rest(direction, jump.exit.clone()));
-            record.hidden = jump.hidden;
             self.run = Some(DeadRun::starting_at(jump.exit));
             return;
         }
@@ -204,7 +208,7 @@ impl<'a, F: Fn(&KeyRange) -> I, I> Walk<'a, F, I> {
         run.work += record.work();
         run.hidden = run.hidden.max(record.hidden);
         if run.work >= GAP_WORK {
-            let to = direction.after(&record.key);
+            let to = direction.after(record.key);
             gaps.insert(run.from, to.clone(), run.hidden);
             run = DeadRun::starting_at(to);
         }
@@ -212,16 +216,21 @@ impl<'a, F: Fn(&KeyRange) -> I, I> Walk<'a, F, I> {
     }
 }
 
-impl<F: Fn(&KeyRange) -> I, I: Iterator<Item = Result<Record, StorageError>>> Iterator for Walk<'_, F, I> {
-    type Item = Result<Record, StorageError>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        let mut record = self.records.next()?;
-        match &mut record {
-            Ok(record) if record.value.is_none() => self.pass_dead(record),
-            Ok(record) => self.pass_live(&record.key),
-            Err(_) => self.run = None,
+impl<F: Fn(&KeyRange) -> I, I: Cursor> Cursor for Walk<'_, F, I> {
+    fn advance(&mut self) -> Result<bool, StorageError> {
+        self.skipped = None;
+        if !self.records.advance().inspect_err(|_| self.run = None)? {
+            return Ok(false);
         }
-        Some(record)
+        if self.records.record().value.is_some() {
+            self.pass_live()
+        } else {
+            self.pass_dead()
+        }
+        Ok(true)
+    }
+
+    fn record(&self) -> RecordRef<'_> {
+        self.skipped.as_ref().map_or_else(|| self.records.record(), Record::lend)
     }
 }

@@ -4,11 +4,12 @@
 //! [user key](StateKind::user_key) lies in another slot is *orphaned*. It counts as deleted, even if a table has it.
 
 use super::batch::Batch;
+use super::cursor::Hiding;
 use super::keys::{GENERATION_END, STATE_PREFIX, StateKind, TreeId};
-use super::reader::{BYTES_PER_WORK, Record, RecordIter};
+use super::reader::RecordIter;
 use super::space::Space;
 use fulcrum_cluster::{Partitioning, slot_of};
-use fulcrum_types::{GroupId, KeyRange, Slot, SlotSet, codec};
+use fulcrum_types::{GroupId, KeyRange, Slot, SlotSet, Version, codec};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::BTreeMap;
 
@@ -123,12 +124,6 @@ impl SlotFilters {
             return records;
         }
 
-        let hide = move |mut record: Record| {
-            if let Some(value) = record.value.take_if(|_| self.hides(space, &record.key)) {
-                record.overhead += value.len() / BYTES_PER_WORK;
-            }
-            record
-        };
-        Box::new(records.map(move |record| record.map(hide)))
+        Box::new(Hiding::new(records, move |record| self.hides(space, record.key).then_some(Version(0))))
     }
 }

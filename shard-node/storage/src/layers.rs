@@ -3,14 +3,16 @@
 //! The newest layer that changes or clears a key decides its value. All functions take the batches newest first.
 
 use super::batch::{Batch, ChangeIter};
+use super::changes::ChangeRef;
+use super::cursor::{Cursor, RecordRef, cursor_over};
 use super::error::StorageError;
 use super::kept_slots::SlotFilters;
 use super::keys::{group_of, without};
-use super::reader::{Reader, Record, RecordIter};
+use super::reader::{Reader, RecordIter};
 use super::space::Space;
 use bytes::Bytes;
 use fulcrum_types::{Direction, KeyRange};
-use std::iter::Peekable;
+use std::cmp::Ordering;
 
 /// Reads a key from the newest batch that changes it, or from `below` if no batch does.
 pub(super) fn get_through<'a, R: Reader + ?Sized>(
@@ -66,8 +68,7 @@ pub(super) fn records_through<'a, R: Reader + ?Sized>(
 
     // Stack the layers on the visible records, oldest first.
     let parts = direction.order(visible.into_iter());
-    let mut records: RecordIter<'a> =
-        Box::new(parts.flat_map(move |part| below.walk(space, &part.start, &part.end, direction)));
+    let mut records = cursor_over(parts.flat_map(move |part| below.walk(space, &part.start, &part.end, direction)));
     for changes in layers.into_iter().rev() {
         records = overlay(changes, records, direction);
     }
@@ -90,45 +91,71 @@ fn cut_out(ranges: &mut Vec<KeyRange>, hole: &KeyRange) {
 
 /// Returns the records of `below` with `changes` applied.
 fn overlay<'a>(
-    changes: impl Iterator<Item = (Bytes, Option<Bytes>)> + 'a,
+    mut changes: impl Iterator<Item = ChangeRef<'a>> + 'a,
     below: RecordIter<'a>,
     direction: Direction,
 ) -> RecordIter<'a> {
-    let mut changes = changes.peekable();
-    if changes.peek().is_none() {
-        return below;
-    }
-    Box::new(Overlay { changes, below: below.peekable(), direction })
+    let Some(first) = changes.next() else { return below };
+    let mut key = Vec::new();
+    first.write_key(&mut key);
+    Box::new(Overlay { changes, change: Some(first), key, below, has_below: false, source: Source::Below, direction })
 }
 
 /// Merges the changes of one layer with the records below it.
-struct Overlay<'a, C: Iterator> {
-    changes: Peekable<C>,
-    below: Peekable<RecordIter<'a>>,
+struct Overlay<'a, C> {
+    changes: C,
+    /// The first change that the walk has not passed, and its key.
+    change: Option<ChangeRef<'a>>,
+    key: Vec<u8>,
+    below: RecordIter<'a>,
+    /// Whether `below` is at a record.
+    has_below: bool,
+    source: Source,
     direction: Direction,
 }
 
-impl<C: Iterator<Item = (Bytes, Option<Bytes>)>> Iterator for Overlay<'_, C> {
-    type Item = Result<Record, StorageError>;
+/// The sides of an [`Overlay`] that have the current key. The next step advances them.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
+    Below,
+    Change,
+    /// The change replaces the record below, but the work of that record counts.
+    Both,
+}
 
-    fn next(&mut self) -> Option<Self::Item> {
-        let Some((changed_key, _)) = self.changes.peek() else {
-            return self.below.next();
+impl<'a, C: Iterator<Item = ChangeRef<'a>>> Cursor for Overlay<'a, C> {
+    fn advance(&mut self) -> Result<bool, StorageError> {
+        let passed = std::mem::replace(&mut self.source, Source::Below);
+        if passed != Source::Below {
+            self.change = self.changes.next();
+            if let Some(change) = self.change {
+                change.write_key(&mut self.key);
+            }
+        }
+        if passed != Source::Change {
+            self.has_below = self.below.advance()?;
+        }
+
+        self.source = match (self.has_below, self.change.is_some()) {
+            (_, false) => return Ok(self.has_below),
+            (false, true) => Source::Change,
+            (true, true) => match self.direction.compare(self.below.record().key, &self.key) {
+                Ordering::Less => Source::Below,
+                Ordering::Equal => Source::Both,
+                Ordering::Greater => Source::Change,
+            },
         };
+        Ok(true)
+    }
 
-        // Errors and earlier keys from below come first. A record with the same key is replaced, but its work counts.
-        let below = self.below.next_if(|below| match below {
-            Ok(record) => self.direction.compare(&record.key, changed_key).is_le(),
-            Err(_) => true,
-        });
-        let overhead = match below {
-            Some(Ok(replaced)) if replaced.key == changed_key => replaced.work() - 1,
-            Some(earlier) => return Some(earlier),
-            None => 0,
-        };
-
-        let (key, value) = self.changes.next()?;
-        Some(Ok(Record { overhead, ..Record::new(key, value) }))
+    fn record(&self) -> RecordRef<'_> {
+        match (self.source, self.change) {
+            (Source::Change, Some(change)) => change.record(&self.key),
+            (Source::Both, Some(change)) => {
+                RecordRef { overhead: self.below.record().work() - 1, ..change.record(&self.key) }
+            }
+            _ => self.below.record(),
+        }
     }
 }
 
@@ -141,7 +168,7 @@ impl Reader for NoRecords {
     }
 
     fn walk<'a>(&'a self, _: Space, _: &[u8], _: &[u8], _: Direction) -> RecordIter<'a> {
-        Box::new(std::iter::empty())
+        cursor_over(std::iter::empty())
     }
 }
 

@@ -51,6 +51,7 @@ mod backpressure;
 mod batch;
 mod certificates;
 mod changes;
+mod cursor;
 mod deleter;
 mod directory;
 mod disk;
@@ -100,6 +101,7 @@ pub use backlog::Retention;
 pub use batch::Batch;
 pub use certificates::{Certificate, EpochNeverLed, Opening, certificates};
 pub use changes::Location;
+pub use cursor::{Cursor, RecordRef};
 pub use directory::DataDirectoryOwner;
 pub use disk::DiskBackend;
 pub use disk_version::{

@@ -18,6 +18,7 @@ pub use volume::VolumeUsage;
 
 use super::backend::{Backend, BatchDone, BatchId, Notifier};
 use super::batch::Batch;
+use super::cursor::cursor_over;
 use super::error::StorageError;
 use super::fetch::{FileOffset, PendingRead};
 use super::health::{DiskLimits, Fullness};
@@ -419,7 +420,7 @@ fn check_readable(unreadable: &[UnreadableKey], space: Space, key: &[u8]) -> Res
 /// Replaces the `unreadable` ones among the records of a space by errors.
 fn readable_records<'a>(records: MapRange, space: Space, unreadable: Vec<UnreadableKey>) -> RecordIter<'a> {
     let check = move |record: Record| check_readable(&unreadable, space, &record.key).map(|()| record);
-    Box::new(records.map(move |record| record.and_then(&check)))
+    cursor_over(records.map(move |record| record.and_then(&check)))
 }
 
 fn bounds(range: &KeyRange) -> (Bound<Bytes>, Bound<Bytes>) {
@@ -448,7 +449,7 @@ impl Reader for MemoryBackend {
     fn walk<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
         let mut disk = self.disk.lock();
         if let Err(error) = disk.check_read(space, start) {
-            return Box::new(std::iter::once(Err(error)));
+            return cursor_over(std::iter::once(Err(error)));
         }
 
         let records = MapRange::new(disk.spaces[space as usize].clone(), start, end, direction);

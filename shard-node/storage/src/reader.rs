@@ -3,6 +3,7 @@
 //! A *walk* iterates over a key range, and also returns the deleted records that it passes. *Work* estimates the cost
 //! of a read: 1 for each record, plus 1 for each KiB. Callers add it up to bound their time on the event loop.
 
+use super::cursor::{Cursor, RecordRef};
 use super::error::StorageError;
 use super::space::Space;
 use bytes::Bytes;
@@ -12,7 +13,7 @@ use fulcrum_types::{Direction, Version};
 pub type RangeIter<'a> = Box<dyn Iterator<Item = Result<(Bytes, Bytes), StorageError>> + 'a>;
 
 /// Records in the direction of a walk, including deleted ones.
-pub type RecordIter<'a> = Box<dyn Iterator<Item = Result<Record, StorageError>> + 'a>;
+pub type RecordIter<'a> = Box<dyn Cursor + 'a>;
 
 /// Reading this many bytes is one unit of work, like reading a small record.
 pub const BYTES_PER_WORK: usize = 1_024;
@@ -37,26 +38,26 @@ impl Record {
         Self { key, value, overhead: 0, hidden: Version(0) }
     }
 
+    pub(super) fn lend(&self) -> RecordRef<'_> {
+        let Self { ref key, ref value, overhead, hidden } = *self;
+        RecordRef { key, value: value.as_deref(), owner: value.as_ref(), overhead, hidden }
+    }
+
     /// Size of the key and the value.
     pub(super) fn bytes(&self) -> usize {
-        self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
+        self.lend().bytes()
     }
 
-    /// The bytes that a walk has read for this record, including its older versions.
-    pub(super) fn read_bytes(&self) -> usize {
-        self.bytes() + self.overhead * BYTES_PER_WORK
-    }
-
-    /// The work of reading this record.
+    /// See [`RecordRef::work`].
     #[must_use]
     pub fn work(&self) -> usize {
-        1 + self.overhead + self.bytes() / BYTES_PER_WORK
+        self.lend().work()
     }
 
-    /// The part of the work that has not produced a value.
+    /// See [`RecordRef::wasted`].
     #[must_use]
     pub fn wasted(&self) -> usize {
-        if self.value.is_some() { self.overhead } else { self.work() }
+        self.lend().wasted()
     }
 }
 

@@ -20,6 +20,7 @@ mod splits;
 use super::backend::{Backend, BatchId, Durability};
 use super::batch::Batch;
 use super::changes::Location;
+use super::cursor::{Cursor, Hiding};
 use super::error::StorageError;
 use super::gaps::{Gaps, Walk};
 use super::health::{Fullness, StorageCounts};
@@ -27,7 +28,7 @@ use super::kept_slots::SlotFilters;
 use super::keys::{StatePrefix, TreeId, generation_range};
 use super::layers::{StoreSnapshot, get_through, records_through};
 use super::pins::{PinCosts, PinId, PinRoom};
-use super::reader::{BYTES_PER_WORK, Reader, Record, RecordIter};
+use super::reader::{BYTES_PER_WORK, Reader, RecordIter};
 use super::space::Space;
 use super::transfer::{IncomingTables, StoredState};
 use bytes::Bytes;
@@ -234,34 +235,29 @@ impl Store {
         &'a self,
         range: KeyRange,
         direction: Direction,
-        hidden_version: impl Fn(&Bytes) -> Option<Version> + Copy + 'a,
+        hidden_version: impl Fn(&[u8]) -> Option<Version> + Copy + 'a,
     ) -> RecordIter<'a> {
-        let hide = move |mut record: Record| {
-            if let Some(version) = record.value.as_ref().and_then(hidden_version) {
-                record.overhead += record.value.take().map_or(0, |value| value.len() / BYTES_PER_WORK);
-                record.hidden = version;
-            }
-            record
+        let seek = move |rest: &KeyRange| {
+            self.walk_all_records(Space::State, &rest.start, &rest.end, direction, hidden_version)
         };
-
-        Box::new(Walk::new(&self.hidden_gaps, range, direction, move |rest: &KeyRange| {
-            let records = self.walk_all_records(Space::State, &rest.start, &rest.end, direction);
-            records.map(move |record| record.map(hide))
-        }))
+        Box::new(Walk::new(&self.hidden_gaps, range, direction, seek))
     }
 
-    fn walk_all_records<'a>(
+    fn walk_all_records<'a, F: Fn(&[u8]) -> Option<Version> + 'a>(
         &'a self,
         space: Space,
         start: &[u8],
         end: &[u8],
         direction: Direction,
-    ) -> impl Iterator<Item = Result<Record, StorageError>> + use<'a> {
+        hidden_version: F,
+    ) -> impl Cursor + use<'a, F> {
         self.note_access(&start[..start.len().min(super::STATE_PREFIX)], AccessKind::Read);
         let records = records_through(self.layers(), &*self.backend, space, start, end, direction);
-        let records = self.filters.hide(records, space, start, end);
         self.add_work(SEEK_WORK);
-        records.inspect(move |record| self.add_work(record.as_ref().map_or(0, Record::work)))
+        Hiding::new(self.filters.hide(records, space, start, end), move |record| {
+            self.add_work(record.work());
+            hidden_version(record.value?)
+        })
     }
 
     pub(super) fn put_annotation(&mut self, key: Bytes, record: Bytes) {
@@ -574,11 +570,12 @@ impl Reader for Store {
     }
 
     fn walk<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
+        let hide_nothing = |_: &[u8]| None;
         if space != Space::State {
-            return Box::new(self.walk_all_records(space, start, end, direction));
+            return Box::new(self.walk_all_records(space, start, end, direction, hide_nothing));
         }
         let range = KeyRange::new(Bytes::copy_from_slice(start), Bytes::copy_from_slice(end));
-        let seek = move |rest: &KeyRange| self.walk_all_records(space, &rest.start, &rest.end, direction);
+        let seek = move |rest: &KeyRange| self.walk_all_records(space, &rest.start, &rest.end, direction, hide_nothing);
         Box::new(Walk::new(&self.deleted_gaps, range, direction, seek))
     }
 }

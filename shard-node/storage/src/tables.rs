@@ -17,6 +17,7 @@ mod files;
 #[cfg(feature = "simulation")]
 pub(super) mod fuzz;
 mod manifest;
+mod read_ahead;
 mod table;
 mod tree;
 
@@ -28,6 +29,7 @@ pub(super) use table::{BlockCursor, Lookup, ReceivedBlock, Table, TablePiece, Ta
 pub(super) use tree::{Run, Tree, walk_runs};
 
 use super::batch::Batch;
+use super::cursor::cursor_over;
 use super::error::StorageError;
 use super::fetch::Pool;
 use super::kept_slots::SlotFilters;
@@ -36,16 +38,9 @@ use super::reader::{Reader, RecordIter};
 use super::space::Space;
 use bytes::Bytes;
 use fulcrum_types::{Direction, GroupId, KeyRange};
+use read_ahead::TreeCursor;
 use std::collections::{BTreeMap, BTreeSet};
-use std::rc::Rc;
 use std::sync::Arc;
-
-/// After a miss, the pool reads twice as far ahead as the walk has come, up to this many bytes.
-///
-/// A state has no minimum. The kernel takes adjacent blocks for the start of a long read, and then reads about 100 kB.
-const READ_AHEAD_BYTES_MAX: usize = 1024 * 1024;
-/// Readers of a log want whole pages, so their walks count as having come this far at their start.
-const SEQUENTIAL_HEAD_START_BYTES: usize = 128 * 1024;
 
 /// The trees that have tables.
 pub(super) type Trees = BTreeMap<TreeId, Arc<Tree>>;
@@ -73,7 +68,7 @@ impl Tables {
         self.trees.range(TreeId::of_state(group)).map(|(_, tree)| tree.bytes()).sum()
     }
 
-    /// Returns the records of one tree. If the walk misses a block, the pool loads the blocks from there on.
+    /// Returns the records of one tree.
     fn walk_tree<'a>(
         &'a self,
         space: Space,
@@ -81,45 +76,7 @@ impl Tables {
         range: KeyRange,
         direction: Direction,
     ) -> RecordIter<'a> {
-        let range = Rc::new(range);
-        let mut records = walk_runs(tree.runs(), &self.files, range.clone(), direction, Access::Request);
-        let mut last_key: Option<Bytes> = None;
-        let mut bytes = if space.is_sequential() { SEQUENTIAL_HEAD_START_BYTES } else { 0 };
-
-        Box::new(std::iter::from_fn(move || {
-            let record = records.next()?;
-            match &record {
-                Ok(record) => {
-                    bytes += record.read_bytes();
-                    last_key = Some(record.key.clone());
-                }
-                Err(StorageError::NotInMemory) => {
-                    let rest = match &last_key {
-                        Some(last_key) => range.rest(direction, direction.after(last_key)),
-                        None => KeyRange::clone(&range),
-                    };
-                    self.read_ahead(tree, rest, direction, 2 * bytes);
-                }
-                Err(_) => {}
-            }
-            Some(record)
-        }))
-    }
-
-    /// Makes the pool load about `bytes` of a range into the cache, and at least the first record of each run.
-    fn read_ahead(&self, tree: &Arc<Tree>, range: KeyRange, direction: Direction, bytes: usize) {
-        let tree = tree.clone();
-        let files = self.files.clone();
-        let mut bytes_left = bytes.min(READ_AHEAD_BYTES_MAX);
-
-        self.pool.fetch(move || {
-            for record in walk_runs(tree.runs(), &files, &range, direction, Access::Fetch).map_while(Result::ok) {
-                bytes_left = bytes_left.saturating_sub(record.read_bytes());
-                if bytes_left == 0 {
-                    return;
-                }
-            }
-        });
+        Box::new(TreeCursor::new(self, space, tree, range, direction))
     }
 }
 
@@ -146,14 +103,14 @@ impl Reader for Tables {
 
     fn walk<'a>(&'a self, space: Space, start: &[u8], end: &[u8], direction: Direction) -> RecordIter<'a> {
         let mut trees = direction.order(self.trees.range(TreeId::within(space, start, end))).peekable();
-        let Some((_, first)) = trees.next() else { return Box::new(std::iter::empty()) };
+        let Some((_, first)) = trees.next() else { return cursor_over(std::iter::empty()) };
         let range = KeyRange::new(Bytes::copy_from_slice(start), Bytes::copy_from_slice(end));
         if trees.peek().is_none() {
             return self.walk_tree(space, first, range, direction);
         }
 
         let trees = std::iter::once(first).chain(trees.map(|(_, tree)| tree));
-        Box::new(trees.flat_map(move |tree| self.walk_tree(space, tree, range.clone(), direction)))
+        cursor_over(trees.flat_map(move |tree| self.walk_tree(space, tree, range.clone(), direction)))
     }
 }
 

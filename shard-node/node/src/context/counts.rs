@@ -1,9 +1,10 @@
 //! Serves a [`Query::Count`] as a scan of keys, whose response then loses its rows.
 //!
-//! A count thus follows all rules of a scan, such as those for intents, slots and leases.
+//! A count thus follows all rules of a scan, such as those for intents, slots and leases. A pin has no rule that needs
+//! the rows afterwards, so it counts by itself.
 
 use crate::event::RequestId;
-use fulcrum_types::{Answer, Answered, Operation, Query, RequestError, ScanQuery};
+use fulcrum_types::{Answer, Answered, Operation, Query, ReadRequest, RequestError, ScanQuery};
 use std::collections::BTreeSet;
 
 /// The unanswered requests that are counts.
@@ -11,9 +12,9 @@ use std::collections::BTreeSet;
 pub(crate) struct Counts(BTreeSet<RequestId>);
 
 impl Counts {
-    /// Turns a count into its scan. Leaves all other operations as they are.
+    /// Turns a count into its scan. Leaves the read of a pin, and all other operations, as they are.
     pub(crate) fn open(&mut self, id: RequestId, operation: &mut Operation) {
-        if let Some(query) = operation.query_mut()
+        if let Operation::Read(ReadRequest { query, .. }) = operation
             && let Query::Count(scan) = query
         {
             *query = Query::Scan(ScanQuery { keys_only: true, ..scan.clone() });

@@ -194,15 +194,17 @@ impl PinnedCut {
                 },
                 Err(error) => Err(error.into()),
             },
-            Query::Scan(scan) => {
+            Query::Scan(scan) | Query::Count(scan) => {
                 let (limit, max_bytes) = scan_bounds(scan.limit, scan.max_bytes);
                 let scan = ScanQuery { limit, max_bytes, ..scan.clone() };
+                if let Query::Count(_) = read.query {
+                    return state.count(replica.machine.limits(), &scan, read.slots).map(Ok);
+                }
                 let mut page = state.scan(replica.machine.limits(), &scan, read.slots)?;
                 page.defer_oversized_row(&scan);
                 Ok(Answer::Rows { rows: page.rows, next: page.next })
             }
             Query::Current(_) | Query::Changes(_) => Err(invalid("a cut serves only gets and scans".into())),
-            Query::Count(_) => unreachable!("the node turns a count into a scan"),
         })
     }
 }

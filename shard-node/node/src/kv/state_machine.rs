@@ -45,6 +45,7 @@ mod limits;
 mod moment;
 mod outcome;
 mod ownership;
+mod page;
 mod pinned;
 mod place;
 mod prefetch;
@@ -73,8 +74,8 @@ pub use fulcrum_storage::Applied;
 pub use fulcrum_types::command::{Command, encode_writes};
 pub use limits::Limits;
 pub use outcome::{ApplyError, ApplyOutcome, ApplyRejection};
+pub use page::Rows;
 pub use pinned::PinnedState;
-pub use read::Rows;
 pub(crate) use record_check::check_record;
 pub(crate) use retry::RetryClock;
 pub(crate) use transactions::Rank;
@@ -99,6 +100,7 @@ use place::Place;
 use recent_transactions::RecentTransactions;
 use retry::RetryTable;
 use serde::de::DeserializeOwned;
+use value::Summary;
 use values::Values;
 use writer::EntryWriter;
 
@@ -129,6 +131,13 @@ impl SweepLimits {
         // One write of a new client later costs the retry table three steps: two visits and one deletion.
         Self { values, transactions: SWEEP_PER_ENTRY, retries: 2 * values }
     }
+}
+
+/// What an entry has found before its first change.
+struct ReadAhead {
+    appends: EntryAppends,
+    /// See [`EntryWriter::headers`].
+    headers: Vec<Summary>,
 }
 
 /// One group's state.
@@ -298,11 +307,11 @@ impl StateMachine {
         }
 
         // An entry cannot stop halfway, so all slow work comes before its first change.
-        let Some(appends) = self.read_ahead(store, entry, command.as_mut(), fetch)? else { return Ok(None) };
+        let Some(found) = self.read_ahead(store, entry, command.as_mut(), fetch)? else { return Ok(None) };
 
         // If damage stops the entry halfway, record that, so that a restart does not continue from this state.
         let changes_before = store.changes();
-        let outcome = store.deferring(|store| self.execute(store, entry, command.as_ref(), appends));
+        let outcome = store.deferring(|store| self.execute(store, entry, command.as_ref(), found));
         let has_met_damage = matches!(outcome, Err(StorageError::Unreadable { .. } | StorageError::Undecodable { .. }));
         if has_met_damage && store.changes() > changes_before {
             interruption::record(store, self.place);
@@ -332,15 +341,13 @@ impl StateMachine {
         entry: &Entry,
         mut command: Option<&mut Command>,
         fetch: Option<&mut Fetch>,
-    ) -> Result<Option<EntryAppends>, StorageError> {
+    ) -> Result<Option<ReadAhead>, StorageError> {
         let prefetches = fetch.is_some();
         let mut read = || {
             let appends = command.as_mut().map(|command| self.number_appends(store, entry, command)).transpose()?;
-            if prefetches {
-                self.prefetch_entry(store, command.as_deref(), entry);
-            }
+            let headers = if prefetches { self.prefetch_entry(store, command.as_deref(), entry) } else { Vec::new() };
             let is_complete = self.walk_ranges(store, entry, command.as_deref())?;
-            Ok(is_complete.then(|| appends.unwrap_or_default()))
+            Ok(is_complete.then(|| ReadAhead { appends: appends.unwrap_or_default(), headers }))
         };
         match fetch {
             // An attempt has no result if it has missed a block.
@@ -355,7 +362,7 @@ impl StateMachine {
         store: &mut Store,
         entry: &Entry,
         command: Option<&Command>,
-        appends: EntryAppends,
+        ReadAhead { appends, headers }: ReadAhead,
     ) -> Result<ApplyOutcome, StorageError> {
         debug_assert!(entry.position.index == self.position.index.next(), "entries must be applied in order");
 
@@ -371,6 +378,7 @@ impl StateMachine {
         expiry_clock.advance(store, entry.position.epoch, entry.time);
         let writer =
             &mut EntryWriter::new(store, values, ownership, expiry_clock, entry, appends, self.cluster_version);
+        writer.headers = headers;
         retries.advance_clock(self.time, entry.time);
         if writer.ownership.is_fork() {
             splits::begin_child(writer, transactions);

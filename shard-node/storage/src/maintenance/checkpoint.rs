@@ -14,7 +14,6 @@ use crate::kept_slots::KeptSlots;
 use crate::keys::{StateKind, TreeId, state_key};
 use crate::layers::{NoRecords, records_through};
 use crate::os::{os, scaled};
-use crate::reader::Record;
 use crate::reserve::Claim;
 use crate::space::Space;
 use crate::tables::{Compression, FileWriter, TableWriter, Tree, Trees, apply_clears};
@@ -207,39 +206,39 @@ impl Maintenance {
         space: Space,
         changes: &[Arc<Batch>],
     ) -> Result<Vec<TreeId>, StorageError> {
-        // `flatten` discards no error, because this walk reads only memory.
         let layers = changes.iter().map(|batch| &**batch);
-        let mut records = records_through(layers, &NoRecords, space, &[], &[], Direction::Forward).flatten().peekable();
+        let mut records = records_through(layers, &NoRecords, space, &[], &[], Direction::Forward);
+        let mut has_record = records.advance()?;
         let mut pacer = self.engine.checkpoint_urgency.pacer();
         let directory = self.engine.directory();
 
         let mut changed_trees = Vec::new();
         // The keys of a tree are consecutive, so each round writes the table of one tree.
-        while let Some(first) = records.peek() {
-            let id = TreeId::of(space, &first.key);
+        while has_record {
+            let first = records.record();
+            let id = TreeId::of(space, first.key);
             // A merge soon rewrites small tables, so compressing them would waste CPU time. Sorted data such as a small
             // snapshot stays as it is, and must not take more space than at its sender.
-            let is_sorted = trees.get(&id).is_some_and(|tree| tree.is_sorted_before(&first.key));
+            let is_sorted = trees.get(&id).is_some_and(|tree| tree.is_sorted_before(first.key));
             let may_stay = space == Space::State && (is_sorted || self.may_be_moved(id, changes));
             let compression = if may_stay { Compression::Lz4 } else { Compression::None };
 
             // The kept slots are the first record of a state.
             let tree = Arc::make_mut(trees.entry(id).or_default());
-            if let (Space::State, Some(value)) = (space, &first.value) {
-                tree.kept = KeptSlots::from_record(&first.key, value).or(tree.kept);
+            if let (Space::State, Some(value)) = (space, first.value) {
+                tree.kept = KeptSlots::from_record(first.key, value).or(tree.kept);
             }
 
             let is_continued = changed_trees.last() == Some(&id);
             let end = if is_continued { None } else { self.second_table_start(id, tree, changes) };
-            let end = end.filter(|end| first.key < *end);
-            let belongs = |record: &Record| {
-                TreeId::of(space, &record.key) == id && end.as_ref().is_none_or(|end| record.key < *end)
-            };
+            let end = end.filter(|end| first.key < &end[..]);
+            let belongs = |key: &[u8]| TreeId::of(space, key) == id && end.as_deref().is_none_or(|end| key < end);
 
             let mut table = TableWriter::new(&mut *file, compression, space, tree.kept);
-            while let Some(record) = records.next_if(belongs) {
+            while has_record && belongs(records.record().key) {
                 self.pace(&mut pacer)?;
-                table.add(&record).map_err(|error| directory.io_error(error))?;
+                table.add(records.record()).map_err(|error| directory.io_error(error))?;
+                has_record = records.advance()?;
             }
 
             match table.finish().map_err(|error| directory.io_error(error))? {

@@ -13,6 +13,7 @@
 //! keep adding such merges, so every second step instead continues all running merges in turn.
 
 use super::{Edit, Maintenance, unless_damaged};
+use crate::cursor::Cursor;
 use crate::error::StorageError;
 use crate::keys::TreeId;
 use crate::os::scaled;
@@ -294,16 +295,17 @@ impl Maintenance {
     ) -> Result<CopyProgress, StorageError> {
         let mut read_bytes = 0;
         let mut pacer = self.engine.merge_urgency.pacer();
-        for record in walk_runs(runs, &self.engine.files, keys, Direction::Forward, Access::Maintenance) {
-            let record = record?;
+        let mut records = walk_runs(runs, &self.engine.files, keys, Direction::Forward, Access::Maintenance);
+        while records.advance()? {
+            let record = records.record();
             self.pace(&mut pacer)?;
             if record.value.is_some() || tombstones == Tombstones::Keep {
-                table.add(&record).map_err(|error| self.engine.directory().io_error(error))?;
+                table.add(record).map_err(|error| self.engine.directory().io_error(error))?;
             }
 
             read_bytes += record.read_bytes() as u64;
             if read_bytes >= limit_bytes {
-                return Ok(CopyProgress { read_bytes, next_key: Some(successor(&record.key)) });
+                return Ok(CopyProgress { read_bytes, next_key: Some(successor(record.key)) });
             }
         }
         Ok(CopyProgress { read_bytes, next_key: None })

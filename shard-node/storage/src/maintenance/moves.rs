@@ -10,6 +10,7 @@
 //! ```
 
 use super::Maintenance;
+use crate::cursor::Cursor;
 use crate::error::StorageError;
 use crate::keys::TreeId;
 use crate::os::scaled;
@@ -97,16 +98,17 @@ fn without_edges<'a>(
     for run in others {
         let nearest = |start: &Bytes, end: &Bytes, direction| {
             let range = KeyRange::new(start.clone(), end.clone());
-            walk_runs(std::slice::from_ref(run), files, &range, direction, Access::Maintenance).next().transpose()
+            let mut records = walk_runs(std::slice::from_ref(run), files, &range, direction, Access::Maintenance);
+            records.advance().map(|has_record| has_record.then(|| Bytes::copy_from_slice(records.record().key)))
         };
         if let Some(above) = nearest(&first, &keys.end, Direction::Forward)? {
-            if above.key <= last {
+            if above <= last {
                 return Ok(None);
             }
-            keys.end = Bytes::copy_from_slice(&above.key);
+            keys.end = above;
         }
         if let Some(below) = nearest(&keys.start, &first, Direction::Reverse)? {
-            keys.start = successor(&below.key);
+            keys.start = successor(&below);
         }
     }
     Ok(Some(narrowed))

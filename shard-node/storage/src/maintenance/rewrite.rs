@@ -13,14 +13,14 @@
 
 use super::merge::{RUNS_MAX, Tombstones};
 use super::{Edit, Growth, Maintenance, unless_damaged};
+use crate::cursor::{Cursor, RecordRef};
 use crate::error::StorageError;
 use crate::fetch::FileOffset;
 use crate::kept_slots::KeptSlots;
 use crate::keys::TreeId;
 use crate::os::os;
-use crate::reader::Record;
 use crate::reserve::Claim;
-use crate::tables::{Access, Compression, FileWriter, Run, Table, TableWriter, Trees};
+use crate::tables::{Access, Compression, FileWriter, Run, Table, TableWriter, Trees, walk_runs};
 use bytes::Bytes;
 use fulcrum_types::{Direction, KeyRange, Slot};
 use std::collections::{BTreeMap, BTreeSet};
@@ -109,17 +109,17 @@ struct BufferedRecord {
 }
 
 impl BufferedRecord {
-    fn append(buffer: &mut Vec<u8>, record: &Record, slot: Option<Slot>) -> Self {
+    fn append(buffer: &mut Vec<u8>, record: RecordRef<'_>, slot: Option<Slot>) -> Self {
         let start = buffer.len() as u32;
-        buffer.extend_from_slice(&record.key);
+        buffer.extend_from_slice(record.key);
         let key = start..buffer.len() as u32;
-        buffer.extend_from_slice(record.value.as_deref().unwrap_or_default());
+        buffer.extend_from_slice(record.value.unwrap_or_default());
         Self { slot, key, value_end: record.value.is_some().then_some(buffer.len() as u32) }
     }
 
-    fn read(&self, buffer: &Bytes) -> Record {
-        let slice = |start: u32, end: u32| buffer.slice(start as usize..end as usize);
-        Record::new(slice(self.key.start, self.key.end), self.value_end.map(|end| slice(self.key.end, end)))
+    fn read<'a>(&self, buffer: &'a [u8]) -> RecordRef<'a> {
+        let slice = |start: u32, end: u32| &buffer[start as usize..end as usize];
+        RecordRef::new(slice(self.key.start, self.key.end), self.value_end.map(|end| slice(self.key.end, end)), None)
     }
 }
 
@@ -215,9 +215,9 @@ impl Maintenance {
         for part in &rewrite.parts {
             let mut writer = TableWriter::new(&mut *file, Compression::Lz4, rewrite.tree.space, part.kept);
             let kept = records.iter().filter(|record| part.keeps(record.slot)).map(|record| record.read(&buffer));
-            for record in kept.filter(|record| part.keys.contains(&record.key)) {
+            for record in kept.filter(|record| part.keys.contains(record.key)) {
                 self.pace(&mut pacer)?;
-                writer.add(&record).map_err(failed)?;
+                writer.add(record).map_err(failed)?;
             }
             tables.push(writer.finish().map_err(failed)?);
         }
@@ -230,13 +230,14 @@ impl Maintenance {
         let mut pacer = self.engine.merge_urgency.pacer();
         let mut buffer = Vec::new();
         let mut records = Vec::new();
-        for record in
-            rewrite.table.walk(&self.engine.files, KeyRange::default(), Direction::Forward, Access::Maintenance)
-        {
-            let record = record?;
+        let runs = [Run::new(rewrite.table.clone())];
+        let mut walk =
+            walk_runs(&runs, &self.engine.files, KeyRange::default(), Direction::Forward, Access::Maintenance);
+        while walk.advance()? {
+            let record = walk.record();
             self.pace(&mut pacer)?;
-            let slot = any_kept.as_ref().and_then(|kept| kept.slot_of(&record.key));
-            records.push(BufferedRecord::append(&mut buffer, &record, slot));
+            let slot = any_kept.as_ref().and_then(|kept| kept.slot_of(record.key));
+            records.push(BufferedRecord::append(&mut buffer, record, slot));
         }
         assert!(u32::try_from(buffer.len()).is_ok(), "the offsets of a buffered table must fit into 32 bits");
         Ok((buffer.into(), records))

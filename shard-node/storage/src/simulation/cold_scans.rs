@@ -15,6 +15,7 @@ const BLOCK_BYTES: u64 = 4096;
 
 struct Cost {
     read_bytes: u64,
+    reads: u64,
     attempts: u32,
     blocking_reads: u64,
 }
@@ -43,19 +44,23 @@ fn loaded() -> Driver {
 
 /// Like [`measure_scan`], and checks that no attempt waits for the disk.
 fn cold_scan(driver: &mut Driver, first: u32, rows: usize, direction: Direction) -> Cost {
-    let cost = measure_scan(driver, first, rows, direction);
+    let cost = measure_scan(driver, first, rows, direction, 0);
     assert_eq!(cost.blocking_reads, 0);
     cost
 }
 
-/// Opens the store, and reads `rows` records from the key number `first` on, in attempts like a node.
-fn measure_scan(driver: &mut Driver, first: u32, rows: usize, direction: Direction) -> Cost {
+/// Opens the store, and reads `rows` records from the key number `first` on, in attempts like a node. It announces
+/// `expected` records.
+fn measure_scan(driver: &mut Driver, first: u32, rows: usize, direction: Direction, expected: usize) -> Cost {
     driver.open().unwrap();
     let range = group_range(GroupId(GROUP)).rest(direction, direction.before(&key(GROUP, first)));
     let store = driver.store();
-    let scan = || store.walk(Space::State, &range.start, &range.end, direction).take(rows).flatten().count();
+    let scan = || {
+        Fetch::expect(expected, usize::MAX);
+        store.walk(Space::State, &range.start, &range.end, direction).take(rows).flatten().count()
+    };
 
-    let before = with_disk(|disk| disk.read_bytes);
+    let (bytes_before, reads_before) = with_disk(|disk| (disk.read_bytes, disk.reads));
     let mut fetch = Fetch::default();
     let mut attempts = 1;
     while fetch.attempt(scan) != Some(rows) {
@@ -66,10 +71,10 @@ fn measure_scan(driver: &mut Driver, first: u32, rows: usize, direction: Directi
         }
     }
 
-    let read_bytes = with_disk(|disk| disk.read_bytes) - before;
+    let (read_bytes, reads) = with_disk(|disk| (disk.read_bytes - bytes_before, disk.reads - reads_before));
     let blocking_reads = store.counts().blocking_reads;
     driver.kill();
-    Cost { read_bytes, attempts, blocking_reads }
+    Cost { read_bytes, reads, attempts, blocking_reads }
 }
 
 #[test]
@@ -96,11 +101,25 @@ fn a_long_scan_reads_further_ahead_with_each_attempt() {
 }
 
 #[test]
+fn an_announced_scan_needs_one_further_attempt_and_reads_several_blocks_at_once() {
+    let mut driver = loaded();
+    for (first, direction) in [(0, Direction::Forward), (KEYS - 1, Direction::Reverse)] {
+        let all = measure_scan(&mut driver, first, KEYS as usize, direction, KEYS as usize);
+        assert_eq!((all.attempts, all.blocking_reads), (2, 0));
+        assert!(all.reads < all.read_bytes / BLOCK_BYTES * 2 / 3, "{} reads of {} bytes", all.reads, all.read_bytes);
+
+        let tenth = measure_scan(&mut driver, first, KEYS as usize / 10, direction, KEYS as usize / 10);
+        assert_eq!(tenth.attempts, 2);
+        assert!(tenth.read_bytes < all.read_bytes / 3, "{} of {} bytes", tenth.read_bytes, all.read_bytes);
+    }
+}
+
+#[test]
 fn a_scan_that_exceeds_the_cache_takes_few_attempts() {
     let mut driver = loaded();
     for cache_bytes in [BLOCK_BYTES, 4 * BLOCK_BYTES, 16 * BLOCK_BYTES] {
         driver.options.cache_bytes = cache_bytes;
-        let attempts = measure_scan(&mut driver, 0, KEYS as usize, Direction::Forward).attempts;
+        let attempts = measure_scan(&mut driver, 0, KEYS as usize, Direction::Forward, 0).attempts;
         assert!(attempts <= 12, "{attempts} attempts with a cache of {cache_bytes} bytes");
     }
 }

@@ -39,7 +39,7 @@ fn add_file(engine: &Engine, manifest: &mut Manifest, keys: &[Bytes]) -> Table {
         FileWriter::create(&engine.files.path(number), number, engine.reserve.clone(), Claim::Merge).unwrap();
     let mut writer = TableWriter::new(&mut file, Compression::Lz4, Space::State, None);
     for key in keys {
-        writer.add(&Record::new(key.clone(), Some(Bytes::from_static(&[7; 480])))).unwrap();
+        writer.add(Record::new(key.clone(), Some(Bytes::from_static(&[7; 480]))).lend()).unwrap();
     }
 
     let table = writer.finish().unwrap().unwrap();

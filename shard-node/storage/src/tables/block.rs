@@ -11,6 +11,7 @@
 
 use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
+use std::ops::Range;
 
 /// Size of a record without its key and value.
 const RECORD_HEADER_BYTES: usize = 3;
@@ -169,9 +170,21 @@ impl Block {
 
     /// Returns `None` for a tombstone.
     pub(super) fn value(&self, position: usize) -> Option<&[u8]> {
-        let record = &self.bytes[self.start(position)..self.start(position + 1)];
+        let (_, place) = self.record(position);
+        place.map(|place| &self.bytes[place])
+    }
+
+    /// Returns the key of a record, and the place of its value in [`Block::bytes`].
+    pub(super) fn record(&self, position: usize) -> (&[u8], Option<Range<usize>>) {
+        let start = self.start(position);
+        let record = &self.bytes[start..];
+        let key_end = RECORD_HEADER_BYTES + key_length(record);
         let has_value = record[RECORD_HEADER_BYTES - 1] != 0;
-        if has_value { Some(&record[RECORD_HEADER_BYTES + key_length(record)..]) } else { None }
+        (&record[RECORD_HEADER_BYTES..key_end], has_value.then(|| start + key_end..self.start(position + 1)))
+    }
+
+    pub(super) fn bytes(&self) -> &Bytes {
+        &self.bytes
     }
 
     /// Returns a key or a value of this block without copying it.

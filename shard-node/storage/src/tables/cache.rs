@@ -83,6 +83,11 @@ impl BlockCache {
         self.divide_memory();
     }
 
+    /// Whether a further block of data would soon evict another.
+    pub(super) fn is_full(&self) -> bool {
+        self.data.weight() >= self.data.capacity() / 16 * 15
+    }
+
     /// Drops the filters and logs of a deleted file. They would otherwise fill their shares, even in a small store.
     pub(super) fn forget_file(&self, file: u64) {
         self.filters.retain(|id, _| id.file != file);

@@ -21,6 +21,7 @@ use fulcrum_types::GroupId;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -36,6 +37,28 @@ impl TableLocation {
     /// Turns an offset within the table into one within its file.
     fn locate(self, block: Handle) -> Handle {
         Handle { offset: block.offset.saturating_add(self.id.offset), ..block }
+    }
+
+    /// Returns the name of a block in the cache.
+    fn id_of(self, block: Handle) -> FileOffset {
+        FileOffset { file: self.id.file, offset: self.locate(block).offset }
+    }
+}
+
+/// Adjacent blocks of a table, as they are stored.
+#[derive(Default)]
+pub(super) struct Span {
+    /// Where the bytes begin in the table.
+    offset: u64,
+    bytes: Bytes,
+}
+
+impl Span {
+    /// Returns a block if the span has all of it, and it is intact.
+    pub(super) fn block(&self, handle: Handle) -> Option<Bytes> {
+        let start = handle.offset.checked_sub(self.offset)? as usize;
+        let stored = self.bytes.get(start..)?.get(..handle.length as usize)?;
+        handle.matches(stored).then(|| self.bytes.slice_ref(stored))
     }
 }
 
@@ -118,16 +141,15 @@ impl TableFiles {
         }
     }
 
-    /// Returns a block from the cache, or reads it.
-    pub(super) fn block(
+    /// Returns a block if the cache has it.
+    pub(super) fn cached_block(
         &self,
         table: TableLocation,
         handle: Handle,
         kind: BlockKind,
         access: Access,
-    ) -> Result<Block, StorageError> {
-        let handle = table.locate(handle);
-        let id = FileOffset { file: table.id.file, offset: handle.offset };
+    ) -> Option<Block> {
+        let id = table.id_of(handle);
         let cached = self.blocks.get(kind, id);
         if access == Access::Request {
             let counter = if cached.is_some() { &self.counters.cache_hits } else { &self.counters.cache_misses };
@@ -136,21 +158,65 @@ impl TableFiles {
         if access == Access::Fetch {
             fetch::note_loaded(id);
         }
-        if let Some(block) = cached {
-            return Ok(block);
-        }
+        cached
+    }
 
-        // The block is not cached. Read and decode it.
+    /// Reads a block that is not cached.
+    pub(super) fn read_block(
+        &self,
+        table: TableLocation,
+        handle: Handle,
+        kind: BlockKind,
+        access: Access,
+    ) -> Result<Block, StorageError> {
         let stored = match access {
-            Access::Request => self.read_for_request(table, handle)?,
-            Access::Fetch | Access::Maintenance => self.read(table, handle)?,
+            Access::Request => self.read_for_request(table, table.locate(handle))?,
+            Access::Fetch | Access::Maintenance => self.read(table, table.locate(handle))?,
         };
-        let block = Block::decode(stored).ok_or_else(|| self.report_unreadable(table, "a block is malformed"))?;
-
+        let block = self.decode(table, stored.into())?;
         if access != Access::Maintenance {
-            self.blocks.insert(kind, id, block.clone());
+            self.blocks.insert(kind, table.id_of(handle), block.clone());
         }
         Ok(block)
+    }
+
+    /// Decodes a block that [`Span::block`] has returned. The data of a long walk evicts nothing from the cache, because
+    /// the operating system has it in memory too.
+    pub(super) fn block_of_span(
+        &self,
+        table: TableLocation,
+        handle: Handle,
+        stored: Bytes,
+        kind: BlockKind,
+        access: Access,
+        is_long_walk: bool,
+    ) -> Result<Block, StorageError> {
+        if access == Access::Maintenance || (is_long_walk && kind == BlockKind::Data && self.blocks.is_full()) {
+            return self.decode(table, stored);
+        }
+
+        // A cached block must not keep its whole span in memory.
+        let block = self.decode(table, Bytes::copy_from_slice(&stored))?;
+        self.blocks.insert(kind, table.id_of(handle), block.clone());
+        Ok(block)
+    }
+
+    fn decode(&self, table: TableLocation, stored: Bytes) -> Result<Block, StorageError> {
+        Block::decode(stored).ok_or_else(|| self.report_unreadable(table, "a block is malformed"))
+    }
+
+    /// Reads a part of a table. The event loop gets it only from the page cache. After a failure, the span is empty, and
+    /// the reads of the single blocks repair or report the cause.
+    pub(super) fn read_span(&self, table: TableLocation, extent: Range<u64>, access: Access) -> Span {
+        let mut bytes = vec![0; extent.end.saturating_sub(extent.start) as usize];
+        let in_file = extent.start.saturating_add(table.id.offset);
+        let is_read = if access == Access::Request {
+            self.open.get(table.id.file).is_some_and(|file| file.read_cached_at(&mut bytes, in_file))
+        } else {
+            fetch::note_read(bytes.len());
+            self.open(table.id.file).and_then(|file| file.read_exact_at(&mut bytes, in_file)).is_ok()
+        };
+        if is_read { Span { offset: extent.start, bytes: bytes.into() } } else { Span::default() }
     }
 
     /// Reads a block on the event loop. It waits for the disk only if no attempt can be repeated instead.
@@ -177,19 +243,9 @@ impl TableFiles {
     /// Returns consecutive data blocks as they are stored. Intact blocks need only one read together.
     pub(super) fn read_adjacent(&self, table: TableLocation, blocks: &[Handle]) -> Result<Vec<Bytes>, StorageError> {
         let (Some(&first), Some(last)) = (blocks.first(), blocks.last()) else { return Ok(Vec::new()) };
-        let mut all = vec![0; last.end().saturating_sub(first.offset) as usize];
-        fetch::note_read(all.len());
-        let result = self.open(table.id.file).and_then(|file| file.read_exact_at(&mut all, table.locate(first).offset));
-        // After an error, the reads of the single blocks repair or report it.
-        let all = if result.is_ok() { Bytes::from(all) } else { Bytes::new() };
-
-        let intact = |block: Handle| {
-            let start = block.offset.checked_sub(first.offset)? as usize;
-            let stored = all.get(start..)?.get(..block.length as usize)?;
-            block.matches(stored).then(|| all.slice_ref(stored))
-        };
+        let span = self.read_span(table, first.offset..last.end(), Access::Maintenance);
         let read_alone = |block: Handle| self.read(table, table.locate(block)).map(Bytes::from);
-        blocks.iter().map(|block| intact(*block).map_or_else(|| read_alone(*block), Ok)).collect()
+        blocks.iter().map(|block| span.block(*block).map_or_else(|| read_alone(*block), Ok)).collect()
     }
 
     /// Reads a block from the disk. If it is damaged, restores it from the parity.

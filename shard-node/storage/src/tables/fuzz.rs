@@ -66,7 +66,7 @@ pub fn manifest_sample() -> Vec<u8> {
         let reserve = Arc::new(Reserve::new(&directory, 0));
         let mut file = FileWriter::create(&directory.file("1"), 1, reserve, Claim::Checkpoint)?;
         let mut writer = TableWriter::new(&mut file, Compression::None, Space::State, None);
-        writer.add(&Record::new(key.clone(), None))?;
+        writer.add(Record::new(key.clone(), None).lend())?;
         Ok((writer.finish()?, file.finish()?.1))
     })
     .expect("the simulated disk has no faults");

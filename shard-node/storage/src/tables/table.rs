@@ -15,26 +15,28 @@
 //! the start of the table, and the keys of a state omit their group and generation.
 
 mod transfer;
+mod walk;
 
 pub(crate) use transfer::{BlockCursor, ReceivedBlock, TablePiece};
+pub(crate) use walk::RunCursor;
 
 use super::block::{BLOCK_BYTES, Block, BlockBuilder, Compression, Handle, may_hold};
 use super::cache::BlockKind;
 use super::file::FileWriter;
 use super::files::{Access, TableFiles, TableLocation};
+use crate::cursor::RecordRef;
 use crate::error::StorageError;
 use crate::fetch::FileOffset;
 use crate::kept_slots::KeptSlots;
 use crate::keys::{GENERATION_END, StateKind, TreeId, group_of};
 use crate::reader::Record;
 use crate::space::Space;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use fulcrum_types::range::successor;
-use fulcrum_types::{Direction, GroupId, KeyRange, SLOTS};
+use fulcrum_types::{GroupId, KeyRange, SLOTS};
 use serde::{Deserialize, Serialize};
-use std::borrow::{Borrow, BorrowMut};
+use std::borrow::BorrowMut;
 use std::io;
-use std::ops::Range;
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -47,9 +49,6 @@ const FILTER_KEYS: usize = 1024;
 /// No writer comes near these limits. They keep sums of sizes from overflowing, and walks from running without end.
 const FILE_BYTES_MAX: u64 = 1 << 40;
 const DEPTH_MAX: usize = 16;
-/// A walk allocates this many bytes at once for the whole keys of its records. Many walks need only a few keys.
-const FIRST_KEY_BUFFER_BYTES: usize = 128;
-const KEY_BUFFER_BYTES: usize = 1024;
 
 /// The result of looking up a key.
 pub(crate) enum Lookup {
@@ -120,16 +119,15 @@ impl Table {
         &key[self.prefix_bytes..]
     }
 
-    /// Returns a record of a data block. `buffer` provides the memory for its whole key.
-    fn record(&self, block: &Block, position: usize, buffer: &mut BytesMut) -> Record {
-        let stored = block.key(position);
-        let length = self.prefix_bytes + stored.len();
-        if buffer.capacity() < length {
-            buffer.reserve(length.max(KEY_BUFFER_BYTES));
-        }
-        buffer.extend_from_slice(&self.keys.start[..self.prefix_bytes]);
-        buffer.extend_from_slice(stored);
-        Record::new(buffer.split().freeze(), block.value(position).map(|value| block.share(value)))
+    /// The bytes that the blocks omit.
+    fn prefix(&self) -> &[u8] {
+        &self.keys.start[..self.prefix_bytes]
+    }
+
+    /// Returns a record of a data block.
+    fn record(&self, block: &Block, position: usize) -> Record {
+        let key = [self.prefix(), block.key(position)].concat();
+        Record::new(key.into(), block.value(position).map(|value| block.share(value)))
     }
 
     /// Size on disk, in bytes.
@@ -141,15 +139,22 @@ impl Table {
         TableLocation { id: self.id(), group: GroupId(group_of(&self.keys.start)) }
     }
 
-    /// Returns a block of this level.
-    fn block(&self, files: &TableFiles, handle: Handle, level: usize, access: Access) -> Result<Block, StorageError> {
+    fn kind_of_level(&self, level: usize) -> BlockKind {
         // Only the tables of a state have a prefix.
-        let kind = match level {
+        match level {
             _ if self.prefix_bytes == 0 => BlockKind::Log,
             FILTER_LEVEL.. => BlockKind::Filter,
             _ => BlockKind::Data,
-        };
-        files.block(self.location(), handle, kind, access)
+        }
+    }
+
+    /// Returns a block of this level, from the cache if possible.
+    fn block(&self, files: &TableFiles, handle: Handle, level: usize, access: Access) -> Result<Block, StorageError> {
+        let kind = self.kind_of_level(level);
+        match files.cached_block(self.location(), handle, kind, access) {
+            Some(block) => Ok(block),
+            None => files.read_block(self.location(), handle, kind, access),
+        }
     }
 
     /// Looks up a key within the bounds of the table.
@@ -220,7 +225,7 @@ impl Table {
 
         // The hash spreads the samples over the bytes of a block. Small records must not hide a large one.
         let position = block.position_at(xxh3_64(&offset.to_be_bytes()) as usize);
-        Ok(self.record(&block, position, &mut BytesMut::new()))
+        Ok(self.record(&block, position))
     }
 
     /// Returns the start and the end of the table's keys within a range.
@@ -228,84 +233,6 @@ impl Table {
         let start = std::cmp::max(&range.start, &self.keys.start);
         let end = if range.end.is_empty() { &self.keys.end } else { std::cmp::min(&range.end, &self.keys.end) };
         (&start[..], &end[..])
-    }
-
-    /// Returns the records of a range, including tombstones.
-    pub(crate) fn walk<'a, R: Borrow<KeyRange>>(
-        &'a self,
-        files: &'a TableFiles,
-        range: R,
-        direction: Direction,
-        access: Access,
-    ) -> impl Iterator<Item = Result<Record, StorageError>> + use<'a, R> {
-        let (start, end) = self.bounds_within(range.borrow());
-        let next_block = (start < end).then_some(self.root);
-        let keys = BytesMut::with_capacity(FIRST_KEY_BUFFER_BYTES);
-        let mut cursor = Cursor { table: self, files, range, direction, access, next_block, path: Vec::new(), keys };
-        std::iter::from_fn(move || cursor.next_record().transpose())
-    }
-}
-
-/// A depth-first walk over the blocks of a table.
-struct Cursor<'a, R> {
-    table: &'a Table,
-    files: &'a TableFiles,
-    range: R,
-    direction: Direction,
-    access: Access,
-    /// The block to enter before the next record.
-    next_block: Option<Handle>,
-    /// The blocks from the root down, each with the positions that are left.
-    path: Vec<(Block, Range<usize>)>,
-    /// Memory for the keys of the next records.
-    keys: BytesMut,
-}
-
-impl<R: Borrow<KeyRange>> Cursor<'_, R> {
-    fn next_record(&mut self) -> Result<Option<Record>, StorageError> {
-        loop {
-            if let Some(handle) = self.next_block.take() {
-                self.enter(handle)?;
-            }
-
-            // Take the next position of the lowest block. If it has none left, return to its parent.
-            let is_data = self.path.len() > self.table.depth;
-            let Some((block, positions)) = self.path.last_mut() else {
-                return Ok(None);
-            };
-            let Some(position) = self.direction.order(positions).next() else {
-                self.path.pop();
-                continue;
-            };
-
-            // In a data block, the position is a record. In an index block, it is the child to enter next.
-            if is_data {
-                return Ok(Some(self.table.record(block, position, &mut self.keys)));
-            }
-            let (child, _) = self.table.child(self.files, block, position)?;
-            self.next_block = Some(child);
-        }
-    }
-
-    /// Reads a block, and adds it to the path.
-    fn enter(&mut self, handle: Handle) -> Result<(), StorageError> {
-        let block = self.table.block(self.files, handle, self.table.depth - self.path.len(), self.access)?;
-        let (start_key, end_key) = self.table.bounds_within(self.range.borrow());
-        let start = block.seek(self.table.stored_key(start_key));
-
-        // A short range ends within the next two records, which saves the second search.
-        let end_key = self.table.stored_key(end_key);
-        let near_end = (start..block.len()).take(2).find(|position| block.key(*position) >= end_key);
-        let mut end = near_end.unwrap_or_else(|| block.seek(end_key));
-
-        // The first child that ends beyond the range can still begin within it.
-        let is_index = self.path.len() < self.table.depth;
-        if is_index && end < block.len() {
-            end += 1;
-        }
-
-        self.path.push((block, start..end));
-        Ok(())
     }
 }
 
@@ -349,12 +276,12 @@ impl<F: BorrowMut<FileWriter>> TableWriter<F> {
     }
 
     /// Adds a record. Its key must be above all earlier keys.
-    pub(crate) fn add(&mut self, record: &Record) -> io::Result<()> {
-        if self.kept.as_ref().is_some_and(|kept| kept.is_orphaned(&record.key)) {
+    pub(crate) fn add(&mut self, record: RecordRef<'_>) -> io::Result<()> {
+        if self.kept.as_ref().is_some_and(|kept| kept.is_orphaned(record.key)) {
             return Ok(());
         }
         if self.first_key.is_none() {
-            self.begin(&record.key);
+            self.begin(record.key);
         }
 
         let open = &self.levels[0];
@@ -364,8 +291,8 @@ impl<F: BorrowMut<FileWriter>> TableWriter<F> {
         }
 
         let key = &record.key[self.prefix_bytes..];
-        self.note_record(key, record.value.as_deref());
-        self.levels[0].add(key, record.value.as_deref());
+        self.note_record(key, record.value);
+        self.levels[0].add(key, record.value);
         Ok(())
     }
 

@@ -17,16 +17,18 @@
 //! The output stores only the number of its inputs, so these runs must stay together. For that reason, only the methods
 //! of [`Tree`] can add or remove runs.
 
+mod merged_walk;
+
+pub(crate) use merged_walk::{MergeCursor, walk_runs};
+
 use super::files::{Access, TableFiles};
 use super::table::{Lookup, Table};
 use crate::error::StorageError;
 use crate::kept_slots::KeptSlots;
 use crate::keys::{TreeId, without};
 use crate::os::scaled;
-use crate::reader::{BYTES_PER_WORK, Record, RecordIter};
-use fulcrum_types::{Direction, KeyRange};
+use fulcrum_types::KeyRange;
 use serde::{Deserialize, Serialize};
-use std::borrow::Borrow;
 
 /// A smaller table never extends a run. A run would otherwise collect many tiny tables that no merge combines.
 const EXTENSION_BYTES_MIN: u64 = 256 * 1024;
@@ -311,89 +313,4 @@ pub(crate) fn find(runs: &[Run], files: &TableFiles, key: &[u8], access: Access)
         }
     }
     Ok(Lookup::Absent)
-}
-
-/// Returns the newest record of each key in a range, including tombstones. It ends after an error.
-pub(crate) fn walk_runs<'a, R: Borrow<KeyRange> + Clone + 'a>(
-    runs: &'a [Run],
-    files: &'a TableFiles,
-    range: R,
-    direction: Direction,
-    access: Access,
-) -> impl Iterator<Item = Result<Record, StorageError>> + use<'a, R> {
-    // Each run that overlaps the range gets a cursor. The merge prefers the run with the lowest age.
-    let mut cursor = MergeCursor { unread: Vec::new(), heads: Vec::new(), direction };
-    for (age, run) in runs.iter().rev().enumerate() {
-        let tables = run.tables_within(range.borrow());
-        if tables.is_empty() {
-            continue;
-        }
-
-        let range = range.clone();
-        let records =
-            direction.order(tables.iter()).flat_map(move |table| table.walk(files, range.clone(), direction, access));
-        cursor.unread.push(RunCursor { age, records: Box::new(records) });
-    }
-
-    // A run that has failed could hide newer records, so the walk must not continue without it.
-    std::iter::from_fn(move || {
-        let record = cursor.next_record();
-        if record.is_err() {
-            cursor.abandon();
-        }
-        record.transpose()
-    })
-}
-
-/// The records of one run.
-struct RunCursor<'a> {
-    /// 0 for the newest run.
-    age: usize,
-    records: RecordIter<'a>,
-}
-
-/// Merges the records of several runs by key.
-struct MergeCursor<'a> {
-    /// The runs whose next record was not read yet. Reading it late saves a block at the end of a walk.
-    unread: Vec<RunCursor<'a>>,
-    /// The other runs, each with its next record. They are sorted so that `pop` returns the next key of the walk, and
-    /// among equal keys the newest record.
-    heads: Vec<(Record, RunCursor<'a>)>,
-    direction: Direction,
-}
-
-impl MergeCursor<'_> {
-    /// Moves the runs from `unread` to `heads`. Drops the runs that have no more records.
-    fn read_heads(&mut self) -> Result<(), StorageError> {
-        while let Some(mut source) = self.unread.pop() {
-            let Some(record) = source.records.next().transpose()? else { continue };
-            let is_later = |(head, head_source): &(Record, RunCursor<'_>)| {
-                self.direction.compare(&head.key, &record.key).then(head_source.age.cmp(&source.age)).is_gt()
-            };
-            let position = self.heads.partition_point(is_later);
-            self.heads.insert(position, (record, source));
-        }
-        Ok(())
-    }
-
-    fn next_record(&mut self) -> Result<Option<Record>, StorageError> {
-        self.read_heads()?;
-        let Some((mut newest, source)) = self.heads.pop() else {
-            return Ok(None);
-        };
-        self.unread.push(source);
-
-        // Skip the older versions of the key, and count the work of reading them.
-        while let Some((older, source)) = self.heads.pop_if(|(head, _)| head.key == newest.key) {
-            newest.overhead += older.value.map_or(0, |value| value.len() / BYTES_PER_WORK);
-            self.unread.push(source);
-        }
-        Ok(Some(newest))
-    }
-
-    /// Makes the cursor return no more records.
-    fn abandon(&mut self) {
-        self.unread.clear();
-        self.heads.clear();
-    }
 }

@@ -81,7 +81,7 @@ fn same_range<'a>(
         assert_eq!(record, memory.next());
         record
     });
-    Box::new(compared.map(|(key, value)| Ok(crate::Record::new(key, Some(value)))))
+    crate::cursor::cursor_over(compared.map(|(key, value)| Ok(crate::Record::new(key, Some(value)))))
 }
 
 pub(super) fn live(records: RecordIter<'_>) -> impl Iterator<Item = (Bytes, Bytes)> {

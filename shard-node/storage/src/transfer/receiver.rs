@@ -133,7 +133,7 @@ impl<'a> TreeWriter<'a> {
     fn add(&mut self, item: Item) -> io::Result<()> {
         match item {
             Item::Record(record) => {
-                self.table_for(&record, record.bytes())?.add(&record)?;
+                self.table_for(&record, record.bytes())?.add(record.lend())?;
                 self.last_key = record.key;
             }
             Item::Block(block) => {

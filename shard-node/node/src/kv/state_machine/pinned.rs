@@ -6,17 +6,18 @@
 use super::expiry_clock::ExpiryClock;
 use super::limits::Limits;
 use super::ownership::Ownership;
+use super::page::{OpenPage, Rows, SKIPPED_MAX};
 use super::place::Place;
-use super::read::{Rows, SKIPPED_MAX};
 use super::transactions::decode_intent;
 use super::value::{Summary, ValueRecord};
 use bytes::Bytes;
 use fulcrum_cluster::limits::MAX_BATCH_BYTES;
 use fulcrum_cluster::locks;
 use fulcrum_storage::{
-    BYTES_PER_WORK, Generation, Reader, Record, RecordIter, STATE_PREFIX, Space, StateKind, StorageError,
+    BYTES_PER_WORK, Generation, Reader, RecordIter, RecordRef, STATE_PREFIX, Space, StateKind, StorageError,
 };
-use fulcrum_types::{GroupId, ReplicatedTime, ScanQuery, SlotSet, TransactionId, Version, VersionedValue};
+use fulcrum_types::{Answer, GroupId, ReplicatedTime, ScanQuery, SlotSet, TransactionId, Version, VersionedValue};
+use std::cmp::Ordering;
 
 /// The state of a group at a cut.
 pub struct PinnedState<'a, R> {
@@ -26,30 +27,6 @@ pub struct PinnedState<'a, R> {
     committed: &'a [Version],
     /// The time of the expiry clock at the cut.
     now: ReplicatedTime,
-}
-
-/// The records of one key.
-struct KeyRecords {
-    key: Bytes,
-    value: Option<Bytes>,
-    intent: Option<Bytes>,
-    /// The work of reading them.
-    work: usize,
-}
-
-/// A key that has a value at the cut. Its size is known before a large value is read.
-enum FoundRow {
-    Complete(VersionedValue),
-    Stored { record: Bytes, length: usize },
-}
-
-impl FoundRow {
-    fn length(&self) -> usize {
-        match self {
-            Self::Complete(row) => row.value.len(),
-            Self::Stored { length, .. } => *length,
-        }
-    }
 }
 
 impl<'a, R: Reader> PinnedState<'a, R> {
@@ -115,70 +92,118 @@ impl<'a, R: Reader> PinnedState<'a, R> {
 
     /// Returns one page of a scan, by the rules of [`StateMachine::scan`](super::StateMachine::scan).
     pub(crate) fn scan(&self, limits: &Limits, scan: &ScanQuery, slots: Option<SlotSet>) -> Result<Rows, StorageError> {
+        let mut page = OpenPage::new(scan);
+        let next = self.fill(&mut page, limits, scan, slots)?;
+        Ok(page.end_at(next))
+    }
+
+    /// Counts the rows that [`PinnedState::scan`] would return.
+    pub(crate) fn count(
+        &self,
+        limits: &Limits,
+        scan: &ScanQuery,
+        slots: Option<SlotSet>,
+    ) -> Result<Answer, StorageError> {
+        let scan = ScanQuery { keys_only: true, ..scan.clone() };
+        let mut page = OpenPage::counting(&scan);
+        let next = self.fill(&mut page, limits, &scan, slots)?;
+        Ok(Answer::Count { keys: page.count() as u32, next })
+    }
+
+    /// Adds rows to a page. Returns the boundary at which it ends, or `None` at the end of the range.
+    fn fill(
+        &self,
+        page: &mut OpenPage<'_>,
+        limits: &Limits,
+        scan: &ScanQuery,
+        slots: Option<SlotSet>,
+    ) -> Result<Option<Bytes>, StorageError> {
         let ownership = Ownership::load(self.reader, self.place, limits)?;
-        let is_wanted = |key: &Bytes| {
+        let is_wanted = |key: &[u8]| {
             !locks::is_hidden(key, &scan.range) && slots.is_none_or(|slots| slots.contains(ownership.slot_of(key)))
         };
-        let mut values = self.cursor(StateKind::Value, scan)?;
-        let mut intents = self.cursor(StateKind::Intent, scan)?;
-        let mut rows = Vec::new();
-        let mut bytes = 0;
+        let mut values = self.walk(StateKind::Value, scan)?;
+        let mut intents = if self.committed.is_empty() { None } else { self.walk(StateKind::Intent, scan)? };
         let mut skipped_work = 0;
 
-        while let Some(KeyRecords { key, value, intent, work }) = next_key(scan, &mut values, &mut intents)? {
-            skipped_work += work;
-            if is_wanted(&key)
-                && let Some(found) = self.find_row(scan, value, intent)?
-            {
-                let row_bytes = key.len() + found.length();
-                bytes += row_bytes;
-                if rows.len() == scan.limit as usize || (bytes > scan.max_bytes as usize && !rows.is_empty()) {
-                    return Ok(Rows { rows, next: Some(scan.direction.before(&key)) });
+        loop {
+            // Merge values and intents by their keys.
+            let mut value = values.as_ref().map(|values| values.record());
+            let mut intent = intents.as_ref().map(|intents| intents.record());
+            if let (Some(left), Some(right)) = (&value, &intent) {
+                match scan.direction.compare(&left.key[STATE_PREFIX..], &right.key[STATE_PREFIX..]) {
+                    Ordering::Less => intent = None,
+                    Ordering::Greater => value = None,
+                    Ordering::Equal => {}
                 }
-                skipped_work -= work.min(1 + row_bytes / BYTES_PER_WORK);
-                let row = match found {
-                    FoundRow::Complete(row) => Some(row),
-                    FoundRow::Stored { record, .. } => self.place.record(self.reader, &key, record)?.visible(self.now),
-                };
-                rows.extend(row.map(|row| (key.clone(), row)));
+            }
+            let Some(key) = value.as_ref().or(intent.as_ref()).map(|record| &record.key[STATE_PREFIX..]) else {
+                return Ok(None);
+            };
+
+            let work = value.as_ref().map_or(0, RecordRef::work) + intent.as_ref().map_or(0, RecordRef::work);
+            skipped_work += work;
+            if is_wanted(key) {
+                match self.add_row(page, scan, key, value.as_ref(), intent.as_ref())? {
+                    Added::Nothing => {}
+                    Added::Row { bytes } => skipped_work -= work.min(1 + bytes / BYTES_PER_WORK),
+                    Added::NoRoom => return Ok(Some(scan.direction.before(key))),
+                }
             }
             if skipped_work >= SKIPPED_MAX {
-                return Ok(Rows { rows, next: Some(scan.direction.after(&key)) });
+                return Ok(Some(scan.direction.after(key)));
+            }
+
+            let (has_value, has_intent) = (value.is_some(), intent.is_some());
+            if has_value {
+                advance(&mut values)?;
+            }
+            if has_intent {
+                advance(&mut intents)?;
             }
         }
-        Ok(Rows { rows, next: None })
     }
 
-    fn cursor(&self, kind: StateKind, scan: &ScanQuery) -> Result<RecordCursor<'a>, StorageError> {
-        if kind == StateKind::Intent && self.committed.is_empty() {
-            return Ok(RecordCursor { next: None, rest: Box::new(std::iter::empty()) });
-        }
+    /// Returns a walk that is at the first record of a kind in the range, or `None` without any.
+    fn walk(&self, kind: StateKind, scan: &ScanQuery) -> Result<Option<RecordIter<'a>>, StorageError> {
         let range = &scan.range;
         let end = if range.end.is_empty() { self.place.end(kind) } else { self.place.key(kind, &range.end) };
-        let mut rest = self.reader.walk(Space::State, &self.place.key(kind, &range.start), &end, scan.direction);
-        Ok(RecordCursor { next: rest.next().transpose()?, rest })
+        let mut records = self.reader.walk(Space::State, &self.place.key(kind, &range.start), &end, scan.direction);
+        Ok(records.advance()?.then_some(records))
     }
 
-    /// Returns the value of a key at the cut. It is empty if the scan wants only keys.
-    fn find_row(
+    /// Adds the value of a key at the cut to a page. Checks the size before it reads a large value.
+    fn add_row(
         &self,
+        page: &mut OpenPage<'_>,
         scan: &ScanQuery,
-        value: Option<Bytes>,
-        intent: Option<Bytes>,
-    ) -> Result<Option<FoundRow>, StorageError> {
-        if let Some(record) = self.if_committed(intent)? {
-            let strip = |row| if scan.keys_only { VersionedValue { value: Bytes::new(), ..row } } else { row };
-            return Ok(record.visible(self.now).map(strip).map(FoundRow::Complete));
+        key: &[u8],
+        value: Option<&RecordRef<'_>>,
+        intent: Option<&RecordRef<'_>>,
+    ) -> Result<Added, StorageError> {
+        if let Some(intent) = intent
+            && let Some(record) = self.if_committed(intent.value.map(|stored| intent.share(stored)))?
+        {
+            let Some(row) = record.visible(self.now) else { return Ok(Added::Nothing) };
+            let bytes = page.size_of(key, row.value.len());
+            if !page.has_room(bytes) {
+                return Ok(Added::NoRoom);
+            }
+            page.push(key, if scan.keys_only { VersionedValue { value: Bytes::new(), ..row } } else { row });
+            return Ok(Added::Row { bytes });
         }
 
-        let Some(record) = value else { return Ok(None) };
-        let summary = Summary::decode(record.clone())?;
-        let Some(version) = summary.live_version(self.now) else { return Ok(None) };
-        Ok(Some(if scan.keys_only {
-            FoundRow::Complete(VersionedValue { value: Bytes::new(), version, expires_at_ms: summary.due_ms })
-        } else {
-            FoundRow::Stored { record, length: summary.length.unwrap_or(0) }
-        }))
+        let Some(record @ RecordRef { value: Some(stored), .. }) = value else { return Ok(Added::Nothing) };
+        let header = Summary::decode_header(stored)?;
+        if header.live_version(self.now).is_none() {
+            return Ok(Added::Nothing);
+        }
+        let bytes = page.size_of(key, header.length.unwrap_or(0));
+        if !page.has_room(bytes) {
+            return Ok(Added::NoRoom);
+        }
+        page.push(key, self.place.row(self.reader, scan.keys_only, key, record, &header)?);
+        Ok(Added::Row { bytes })
     }
 
     /// Returns the record of an intent whose transaction had committed.
@@ -188,34 +213,22 @@ impl<'a, R: Reader> PinnedState<'a, R> {
     }
 }
 
-/// Walks over the records of one kind.
-struct RecordCursor<'a> {
-    next: Option<Record>,
-    rest: RecordIter<'a>,
+/// What a key has added to a page.
+enum Added {
+    /// The key has no value at the cut.
+    Nothing,
+    Row {
+        bytes: usize,
+    },
+    NoRoom,
 }
 
-impl RecordCursor<'_> {
-    /// Consumes the next record if it belongs to `key`, and counts its work. Returns its value, unless it is deleted.
-    fn take(&mut self, key: &[u8], work: &mut usize) -> Result<Option<Bytes>, StorageError> {
-        let Some(record) = self.next.take_if(|next| next.key[STATE_PREFIX..] == *key) else { return Ok(None) };
-        self.next = self.rest.next().transpose()?;
-        *work += record.work();
-        Ok(record.value)
+/// Moves a walk to its next record, and drops it at its end.
+fn advance(walk: &mut Option<RecordIter<'_>>) -> Result<(), StorageError> {
+    if let Some(records) = walk
+        && !records.advance()?
+    {
+        *walk = None;
     }
-}
-
-/// Merges values and intents by their keys.
-fn next_key(
-    scan: &ScanQuery,
-    values: &mut RecordCursor<'_>,
-    intents: &mut RecordCursor<'_>,
-) -> Result<Option<KeyRecords>, StorageError> {
-    let candidates = values.next.iter().chain(&intents.next);
-    let first = candidates.min_by(|a, b| scan.direction.compare(&a.key[STATE_PREFIX..], &b.key[STATE_PREFIX..]));
-    let Some(key) = first.map(|record| record.key.slice(STATE_PREFIX..)) else { return Ok(None) };
-
-    let mut work = 0;
-    let value = values.take(&key, &mut work)?;
-    let intent = intents.take(&key, &mut work)?;
-    Ok(Some(KeyRecords { key, value, intent, work }))
+    Ok(())
 }

@@ -5,20 +5,22 @@
 //!
 //! [`Fetch`]: fulcrum_storage::Fetch
 
-use super::value::NO_EXPIRY;
+use super::value::{NO_EXPIRY, Summary};
 use super::{Command, StateMachine, SweepLimits};
 use fulcrum_storage::Store;
 use fulcrum_types::{Condition, CutStep, Entry, Part, ReplicatedTime, TransactionId, WriteOp, WriteRequest};
 
 impl StateMachine {
-    /// Reads the records for an entry with this command.
-    pub(super) fn prefetch_entry(&mut self, store: &Store, command: Option<&Command>, entry: &Entry) {
+    /// Reads the records for an entry with this command. Returns the headers of the keys of its first writes, if the
+    /// cache does not hold them.
+    pub(super) fn prefetch_entry(&mut self, store: &Store, command: Option<&Command>, entry: &Entry) -> Vec<Summary> {
         let now = entry.time;
         let mut writes = 0;
+        let mut headers = Vec::new();
 
         // Read what the command itself will read.
         match command {
-            Some(Command::Write(requests)) => writes = self.prefetch_writes(store, requests, now),
+            Some(Command::Write(requests)) => (writes, headers) = self.prefetch_writes(store, requests, now),
             Some(Command::Transact { request, .. }) => self.prefetch_part(store, request.id, &request.part, now),
             Some(Command::Prepare { request, .. }) => {
                 self.prefetch_part(store, request.id, &request.part, now);
@@ -53,17 +55,23 @@ impl StateMachine {
         }
         self.transactions.prefetch_sweep(store, now, sweep_limits.transactions);
         self.retries.prefetch_sweep(store, now, sweep_limits.retries);
+        headers
     }
 
-    /// Returns the number of writes.
-    fn prefetch_writes(&mut self, store: &Store, requests: &[WriteRequest], now: ReplicatedTime) -> usize {
+    /// Returns the number of writes, and the headers of the first ones.
+    fn prefetch_writes(
+        &mut self,
+        store: &Store,
+        requests: &[WriteRequest],
+        now: ReplicatedTime,
+    ) -> (usize, Vec<Summary>) {
         let ops = requests.iter().flat_map(|request| &request.ops);
-        self.values.prefetch_writes(store, ops.clone());
+        let headers = self.values.prefetch_writes(store, ops.clone());
         self.retries.prefetch(store, requests, now);
         for op in ops.clone() {
             self.prefetch_expiry(store, op, now);
         }
-        ops.count()
+        (ops.count(), headers)
     }
 
     /// Reads the due index if the value of a write has already expired, because its own entry sweeps it.

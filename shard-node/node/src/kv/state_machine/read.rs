@@ -5,10 +5,11 @@
 
 use super::StateMachine;
 use super::due::NEVER;
+use super::page::{OpenPage, Rows, SKIPPED_MAX};
 use super::retry::RetryStatus;
 use super::value::Summary;
 use super::versions::VersionBases;
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use fulcrum_cluster::locks;
 use fulcrum_storage::{
     BYTES_PER_WORK, Reader, SEEK_WORK, STATE_PREFIX, Space, StateKind, StorageError, Store, state_range,
@@ -22,31 +23,6 @@ use xxhash_rust::xxh3::Xxh3;
 /// After this many consecutive keys of other slots, a scan jumps past their partition. During a split, a group can
 /// hold a large partition that it does not serve. Reading all of it would block the event loop.
 const SEEK_AFTER: usize = 32;
-
-/// Maximum work that one scan spends on records that it does not return. A small record counts 1.
-pub(super) const SKIPPED_MAX: usize = 2_048;
-
-/// The result of a scan.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Rows {
-    /// Rows in the direction of the scan.
-    pub rows: Vec<(Bytes, VersionedValue)>,
-    /// The boundary at which the scan ended. `None` if it reached the end of the range.
-    pub next: Option<Bytes>,
-}
-
-impl Rows {
-    /// Ends the page before an oversized row, unless the scan allows that row. The router scans many groups
-    /// at once, so such rows could exhaust its memory.
-    pub(crate) fn defer_oversized_row(&mut self, scan: &ScanQuery) {
-        if let [(key, row)] = &self.rows[..]
-            && key.len() + row.value.len() > scan.max_bytes as usize
-            && !scan.allows_oversized(key)
-        {
-            *self = Self { rows: Vec::new(), next: Some(scan.direction.before(key)) };
-        }
-    }
-}
 
 impl StateMachine {
     /// Returns the replicated time of the last applied entry.
@@ -130,89 +106,61 @@ impl StateMachine {
     /// records.
     pub fn scan(&self, store: &Store, scan: &ScanQuery, slots: Option<&SlotSet>) -> Result<Rows, StorageError> {
         let direction = scan.direction;
+        let mut page = OpenPage::new(scan);
         let mut records = self.values.walk(store, &scan.range, direction, self.expiry_clock.now());
-        let mut rows = Vec::new();
-        let mut bytes = 0;
 
         // `skipped_work` is the work that has added nothing to the page. `orphaned_keys` counts the keys of other slots
         // since the last row or jump.
         let mut skipped_work = 0;
         let mut orphaned_keys = 0;
 
-        while let Some(record) = records.next().transpose()? {
+        while records.advance()? {
+            let record = records.record();
+            let key = &record.key[STATE_PREFIX..];
             skipped_work += record.wasted();
-            let value_work = record.work() - record.wasted();
-            // A clone or a slice of the key or the value would allocate.
-            let mut key = record.key;
-            key.advance(STATE_PREFIX);
-            let mut row = None;
+            let mut jump = None;
 
             match record.value {
                 // The key is deleted, or its value has expired.
                 None => {}
-                Some(_) if locks::is_hidden(&key, &scan.range) => skipped_work += 1,
+                Some(_) if locks::is_hidden(key, &scan.range) => skipped_work += 1,
 
                 // The key belongs to another slot. After many of those, jump over the rest of their partition.
-                Some(_) if slots.is_some_and(|slots| !slots.contains(self.ownership.slot_of(&key))) => {
-                    skipped_work += value_work;
+                Some(_) if slots.is_some_and(|slots| !slots.contains(self.ownership.slot_of(key))) => {
+                    skipped_work += record.work() - record.wasted();
                     orphaned_keys += 1;
                     if orphaned_keys >= SEEK_AFTER
-                        && let Some(next) = self.after_partition(&key, direction)
+                        && let Some(next) = self.after_partition(key, direction)
                     {
-                        let rest = scan.range.rest(direction, next);
-                        records = self.values.walk(store, &rest, direction, self.expiry_clock.now());
+                        jump = Some(scan.range.rest(direction, next));
                         skipped_work += SEEK_WORK;
                         orphaned_keys = 0;
                     }
                 }
 
-                // The key is a row. Its summary tells whether it fits, before a large value is read.
+                // The key is a row. Its header tells whether it fits, before a large value is read.
                 Some(stored) => {
                     orphaned_keys = 0;
-                    let stored_bytes = stored.len();
-                    let summary = Summary::decode(stored)?;
-                    bytes += key.len();
+                    let header = Summary::decode_header(stored)?;
+                    if !page.has_room(page.size_of(key, header.length.unwrap_or(0))) {
+                        return Ok(page.end_at(Some(direction.before(key))));
+                    }
                     if scan.keys_only {
-                        skipped_work += stored_bytes / BYTES_PER_WORK;
-                    } else {
-                        bytes += summary.length.unwrap_or(0);
+                        skipped_work += stored.len() / BYTES_PER_WORK;
                     }
-
-                    let is_too_large = bytes > scan.max_bytes as usize && !rows.is_empty();
-                    if rows.len() == scan.limit as usize || is_too_large {
-                        return Ok(Rows { rows, next: Some(direction.before(&key)) });
-                    }
-                    row = self.row(store, scan.keys_only, &key, summary)?;
+                    page.push(key, self.place.row(store, scan.keys_only, key, &record, &header)?);
                 }
             }
 
             // End the page early, so that skipped records cannot block the event loop.
-            let next = (skipped_work >= SKIPPED_MAX).then(|| direction.after(&key));
-            if let Some(row) = row {
-                rows.push((key, row));
+            if skipped_work >= SKIPPED_MAX {
+                return Ok(page.end_at(Some(direction.after(key))));
             }
-            if next.is_some() {
-                return Ok(Rows { rows, next });
+            if let Some(rest) = jump {
+                records = self.values.walk(store, &rest, direction, self.expiry_clock.now());
             }
         }
-        Ok(Rows { rows, next: None })
-    }
-
-    /// Returns the row of a stored record. Its value is empty if the read wants only keys.
-    pub(super) fn row(
-        &self,
-        store: &Store,
-        keys_only: bool,
-        key: &[u8],
-        summary: Summary,
-    ) -> Result<Option<VersionedValue>, StorageError> {
-        let Some(version) = summary.live_version(self.expiry_clock.now()) else { return Ok(None) };
-        let value = match summary.small_value {
-            _ if keys_only => Bytes::new(),
-            Some(value) => value,
-            None => self.place.large_value(store, key, &summary)?,
-        };
-        Ok(Some(VersionedValue { value, version, expires_at_ms: summary.due_ms }))
+        Ok(page.end_at(None))
     }
 
     /// Returns the boundary after all keys that begin like `key`, up to the end of its partition key. All these keys

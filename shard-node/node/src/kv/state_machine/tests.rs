@@ -11,6 +11,7 @@ mod large_values;
 mod leases;
 mod renewals;
 mod retries;
+mod sorted_writes;
 mod splits;
 mod transactions;
 mod upgrade;
@@ -76,10 +77,13 @@ impl Bench {
         if let Some(command) = &mut command {
             self.machine.number_appends(&self.store, entry, command)?;
         }
-        self.machine.prefetch_entry(&self.store, command.as_ref(), entry);
+        let walked = self.machine.prefetch_entry(&self.store, command.as_ref(), entry).len();
         while !self.machine.walk_ranges(&self.store, entry, command.as_ref())? {}
         let mut in_memory =
             std::collections::BTreeSet::from_iter(self.store.take_accesses().into_iter().map(|(key, _)| key));
+        // A walk has read the records of these keys. Without a fetch, the entry looks them up.
+        let walked = command.iter().flat_map(Command::writes).take(walked);
+        in_memory.extend(walked.map(|(key, _)| self.machine.place.key(StateKind::Value, key)));
         let outcome = self.machine.apply(&mut self.store, entry);
         for (key, is_write) in self.store.take_accesses() {
             assert!(!in_memory.insert(key.clone()) || is_write, "{command:?} would wait for the disk at {key:?}");

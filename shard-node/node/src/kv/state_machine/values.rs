@@ -6,6 +6,8 @@
 //! time therefore adds no entry, and the sweep moves an entry that comes too early. Renewals thus do not grow the
 //! index. Until it is swept, an expired value stays stored but invisible.
 
+mod sorted;
+
 use super::cache::{Cache, touch};
 use super::due::{DueEntry, DueIndex};
 use super::limits::Limits;
@@ -206,7 +208,7 @@ impl Values {
         direction: Direction,
         applied_time: ReplicatedTime,
     ) -> RecordIter<'a> {
-        let hidden_version = move |stored: &Bytes| {
+        let hidden_version = move |stored: &[u8]| {
             let found = Summary::decode_header(stored).ok()?;
             if found.live_version(applied_time).is_some() { None } else { found.version }
         };
@@ -215,18 +217,30 @@ impl Values {
     }
 
     /// Like [`Values::prefetch`] for each write. Also loads the memory that they overwrite into the processor's cache.
-    pub(super) fn prefetch_writes<'a>(&mut self, store: &Store, ops: impl Iterator<Item = &'a WriteOp> + Clone) {
+    ///
+    /// Returns the headers of the first writes if it has found them without the cache.
+    pub(super) fn prefetch_writes<'a>(
+        &mut self,
+        store: &Store,
+        ops: impl Iterator<Item = &'a WriteOp> + Clone,
+    ) -> Vec<Summary> {
         let cached = self.cache.prefetch(ops.clone().map(|op| &op.key[..]));
         touch(store.deferred_values(self.place.group, cached.iter().flatten().copied()));
 
+        let misses = cached.iter().filter(|location| location.is_none()).count();
+        let is_mostly_missing = misses >= sorted::KEYS_MIN.max(cached.len() / 2);
+        let headers =
+            if is_mostly_missing { self.walk_headers(store, &Vec::from_iter(ops.clone())) } else { Vec::new() };
+
         // The record of a miss can evict those of later writes.
         let mut has_missed = false;
-        for (op, cached) in ops.zip(cached) {
+        for (op, cached) in ops.zip(cached).skip(headers.len()) {
             has_missed |= cached.is_none();
             if has_missed || matches!(op.condition, Condition::ValueIs(_)) {
                 self.prefetch(store, &op.key, &op.condition);
             }
         }
+        headers
     }
 
     /// Loads the records that a write with this condition needs. Ignores errors, because the write reports them.

@@ -29,6 +29,8 @@ pub(crate) struct EntryWriter<'a> {
     pub(super) moment: Moment,
     pub(super) annotation: EntryAnnotation,
     pub(super) appends: EntryAppends,
+    /// The old records of the first writes, without their values. The other writes read theirs.
+    pub(super) headers: Vec<Summary>,
     cluster_version: ClusterVersion,
     /// The keys in which this entry has made the write of a transaction visible.
     pub(super) transaction_keys: Vec<Bytes>,
@@ -55,6 +57,7 @@ impl<'a> EntryWriter<'a> {
             moment,
             annotation: EntryAnnotation { first_appended: appends.first(), ..EntryAnnotation::default() },
             appends,
+            headers: Vec::new(),
             cluster_version,
             transaction_keys: Vec::new(),
         }
@@ -85,9 +88,11 @@ impl<'a> EntryWriter<'a> {
         }
 
         // Decide whether the write takes effect.
-        let needs_value = op.is_increment() || op.is_renewal();
-        let found =
-            if needs_value { self.read_summary(&op.key)? } else { self.values.read_header(self.store, &op.key)? };
+        let found = match self.headers.get(number as usize) {
+            _ if op.is_increment() || op.is_renewal() => self.read_summary(&op.key)?,
+            Some(header) => header.clone(),
+            None => self.values.read_header(self.store, &op.key)?,
+        };
         let current = found.live_version(now);
         if !self.values.holds(self.store, &op.key, &found, &op.condition, now)? {
             self.annotation.unchanged.push(number);

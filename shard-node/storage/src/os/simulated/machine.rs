@@ -82,6 +82,8 @@ pub(crate) struct Disk {
     operations: u64,
     /// The bytes that reads have asked for so far.
     pub(crate) read_bytes: u64,
+    /// Number of these reads.
+    pub(crate) reads: u64,
     /// The bytes that writes have passed so far.
     pub(crate) written_bytes: u64,
     /// This operation fails.
@@ -255,6 +257,7 @@ impl OpenFile for SimulatedFile {
     fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
         let result = operate(1, |disk| {
             disk.read_bytes += bytes.len() as u64;
+            disk.reads += 1;
             Ok(())
         });
         let mut inode = self.inode.lock();

@@ -10,7 +10,7 @@ use crate::keys::{GENERATION_END, StateKind, TreeId};
 use crate::reader::Record;
 use crate::tables::block::{Block, Handle};
 use crate::tables::{Access, FileWriter, TableFiles};
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use std::io;
 
 /// Reads the visible data blocks of one table in order. It waits for the disk, and leaves the cache to requests.
@@ -52,8 +52,7 @@ impl BlockCursor {
         let before_last = &self.blocks[self.next..self.blocks.len() - 1];
         if self.next == 0 || before_last.is_empty() {
             let block = self.table.block(files, first, 0, Access::Maintenance)?;
-            let mut keys = BytesMut::new();
-            let records = (0..block.len()).map(|position| self.table.record(&block, position, &mut keys));
+            let records = (0..block.len()).map(|position| self.table.record(&block, position));
             let visible = records.filter(|record| self.table.keys.contains(&record.key)).collect();
             self.next += 1;
             return Ok(Some(TablePiece::Records(visible)));

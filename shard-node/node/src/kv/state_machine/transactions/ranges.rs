@@ -15,14 +15,14 @@
 
 use crate::kv::state_machine::value::Summary;
 use crate::kv::state_machine::{Command, StateMachine};
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use fulcrum_cluster::key::LimitError;
 use fulcrum_cluster::limits::{MAX_RANGE_PAGE_ROWS, MAX_TRANSACTION_BYTES};
 use fulcrum_cluster::locks;
 use fulcrum_storage::{STATE_PREFIX, StorageError, Store};
 use fulcrum_types::{
     Direction, Entry, KeyRange, LogPosition, ObservedRange, RangeCheck, RangeQuery, ReplicatedTime, RequestError,
-    RowDigest, Version,
+    RowDigest, Version, VersionedValue,
 };
 
 /// Maximum work that a read spends on the removed keys of one range, and that one step of a check spends on all its
@@ -165,8 +165,10 @@ impl StateMachine {
         let records = sides.flat_map(move |side| self.values.walk(store, &side, direction, self.expiry_clock.now()));
         records.map(move |record| {
             let record = record?;
-            let key = record.key.slice(STATE_PREFIX..);
             let work = record.work();
+            // A slice of the key would allocate.
+            let mut key = record.key;
+            key.advance(STATE_PREFIX);
             let Some(stored) = record.value else {
                 return Ok(RangeRecord { key, summary: None, version: record.hidden, work });
             };
@@ -194,7 +196,7 @@ impl StateMachine {
         for record in self.range_records(store, &query.range, direction, self.expiry_clock.now()) {
             let record = record?;
             budget.spend(&record)?;
-            let RangeRecord { key, summary: Some(summary), .. } = record else { continue };
+            let RangeRecord { key, summary: Some(summary), version, .. } = record else { continue };
 
             // The summary tells whether the row fits, before a large value is read.
             let row_bytes = key.len() + if query.keys_only { 0 } else { summary.length.unwrap_or(0) };
@@ -213,9 +215,15 @@ impl StateMachine {
             }
             bytes += row_bytes;
             response.bytes += row_bytes;
-            rows.extend(self.row(store, query.keys_only, &key, summary)?.map(|row| (key.clone(), row)));
-            if rows.len() >= query.limit as usize {
-                next = Some(direction.after(&key));
+            let expires_at_ms = summary.due_ms;
+            let value = match summary.small_value {
+                _ if query.keys_only => Bytes::new(),
+                Some(value) => value,
+                None => self.place.large_value(store, &key, &summary)?,
+            };
+            next = (rows.len() + 1 >= query.limit as usize).then(|| direction.after(&key));
+            rows.push((key, VersionedValue { value, version, expires_at_ms }));
+            if next.is_some() {
                 break;
             }
         }
@@ -292,17 +300,24 @@ impl StateMachine {
         let mut work = 0;
         let mut values = 0;
         for (RangeWalk { tally, rest }, check) in ranges.walks.iter_mut().zip(checks).skip(ranges.finished) {
+            let mut last_key: Option<Bytes> = None;
             for record in self.range_records(store, rest, Direction::Forward, now) {
+                let has_ended_step = work >= WORK_MAX || values >= VALUES_PER_STEP;
+                if (has_ended_step || record.is_err())
+                    && let Some(last_key) = &last_key
+                {
+                    rest.start = Direction::Forward.after(last_key);
+                }
                 let record = record?;
-                if work >= WORK_MAX || values >= VALUES_PER_STEP {
+                if has_ended_step {
                     return Ok(false);
                 }
-                rest.start = Direction::Forward.after(&record.key);
                 work += record.work;
                 values += usize::from(record.summary.is_some());
                 if record.summary.is_none() || check.slots.contains(self.ownership.slot_of(&record.key)) {
                     tally.add(&record);
                 }
+                last_key = Some(record.key);
 
                 // A range with more rows than the read has changed, so the rest does not matter.
                 if tally.digest.rows > check.digest.rows {
