@@ -7,7 +7,7 @@ use std::io::{self, BufWriter, Write};
 
 enum Sink {
     Plain(BufWriter<Box<dyn Write + Send>>),
-    Gzip(GzEncoder<BufWriter<Box<dyn Write + Send>>>),
+    Gzip(BufWriter<GzEncoder<BufWriter<Box<dyn Write + Send>>>>),
 }
 
 /// Writes records in one format.
@@ -23,7 +23,12 @@ impl RecordWriter {
     /// Creates a writer for this output.
     pub fn new(output: Box<dyn Write + Send>, format: Format, gzip: bool, buffer_bytes: usize) -> Self {
         let output = BufWriter::with_capacity(buffer_bytes, output);
-        let sink = if gzip { Sink::Gzip(GzEncoder::new(output, Compression::default())) } else { Sink::Plain(output) };
+        let sink = if gzip {
+            // Each call of the compressor costs more than a line.
+            Sink::Gzip(BufWriter::with_capacity(buffer_bytes, GzEncoder::new(output, Compression::default())))
+        } else {
+            Sink::Plain(output)
+        };
         RecordWriter { sink, format, line: Vec::new(), has_begun: false }
     }
 
@@ -54,7 +59,7 @@ impl RecordWriter {
     pub fn finish(self) -> io::Result<()> {
         match self.sink {
             Sink::Plain(mut output) => output.flush(),
-            Sink::Gzip(encoder) => encoder.finish()?.flush(),
+            Sink::Gzip(encoder) => encoder.into_inner()?.finish()?.flush(),
         }
     }
 }
