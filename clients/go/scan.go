@@ -76,16 +76,16 @@ func (k *Keyspace[V]) Scan(ctx context.Context, keys Range, options ...ReadOptio
 		// A scan that ends early covers its range only through its last row.
 		covered, all := noteRange(ctx, nil, k.name), spanOf(keys)
 		count, isAbandoned := 0, false
-		err := k.scan(ctx, keys, options, false, func(page *pb.ScanPage, snapshot *readSnapshot) bool {
-			for _, row := range page.Rows {
+		err := k.scan(ctx, keys, options, false, func(page *scanPage, snapshot *readSnapshot) bool {
+			for key, values := range page.rows {
 				snapshot.keep()
-				k.contexts.take(row.Key)
+				k.contexts.take(key)
 				count++
 				if covered != nil {
-					covered.set(all.through(row.Key, keys.Reverse))
+					covered.set(all.through(key, keys.Reverse))
 				}
-				for _, value := range valuesOf(row.Value, row.Siblings) {
-					if isAbandoned = !yield(decodeRow(k.codec, keys, string(row.Key), value)); isAbandoned {
+				for _, value := range values {
+					if isAbandoned = !yield(decodeRow(k.codec, keys, string(key), value)); isAbandoned {
 						return false
 					}
 				}
@@ -108,7 +108,7 @@ func (k *Keyspace[V]) Count(ctx context.Context, keys Range, options ...ReadOpti
 	noteRange(ctx, nil, k.name).set(spanOf(keys))
 
 	count := 0
-	err := k.scan(ctx, keys, options, true, func(page *pb.ScanPage, _ *readSnapshot) bool {
+	err := k.scan(ctx, keys, options, true, func(page *scanPage, _ *readSnapshot) bool {
 		count += int(page.Count)
 		return true
 	})
@@ -118,7 +118,7 @@ func (k *Keyspace[V]) Count(ctx context.Context, keys Range, options ...ReadOpti
 // scan passes the pages of a resolved range to consume, until that returns false. A consumer that can be slow
 // must keep the snapshot.
 func (q requests) scan(
-	ctx context.Context, keys Range, given []ReadOption, countOnly bool, consume func(*pb.ScanPage, *readSnapshot) bool,
+	ctx context.Context, keys Range, given []ReadOption, countOnly bool, consume func(*scanPage, *readSnapshot) bool,
 ) error {
 	options, err := q.readOptions(given)
 	if err != nil {
@@ -137,8 +137,8 @@ func (q requests) scan(
 	if err != nil {
 		return err
 	}
-	page := answer.GetScan()
-	if page == nil {
+	page := &scanPage{ScanPage: answer.GetScan()}
+	if page.ScanPage == nil {
 		return malformedResponse()
 	}
 
@@ -148,7 +148,7 @@ func (q requests) scan(
 	defer snapshot.end()
 
 	// The application can pause for any time, and a router of 0.2.0 keeps a cut only for an open stream.
-	var heldBack *pb.ScanPage
+	var heldBack *scanPage
 	for holdsBack := len(page.Snapshot) == 0 && slices.ContainsFunc(page.Receipts, mayBeOfCut); ; holdsBack = false {
 		snapshot.observe(page.Snapshot)
 		isLast := len(page.ResumeToken) == 0 || (keys.Limit > 0 && page.Count >= request.Limit)
@@ -174,7 +174,7 @@ func (q requests) scan(
 		if keys.Limit > 0 {
 			request.Limit -= page.Count
 		}
-		page = &pb.ScanPage{}
+		page = &scanPage{encoded: page.encoded}
 		if err := q.nextPage(ctx, &pages, &retries{}, page); err != nil {
 			return err
 		}

@@ -29,7 +29,7 @@ const (
 )
 
 // pipelineCodec is the codec of protobuf, except that pipelines send bytes and receive into a function. That function
-// must copy the bytes that it keeps.
+// must copy the bytes that it keeps. A [scanPage] decodes itself too.
 type pipelineCodec struct{ encoding.CodecV2 }
 
 // Name is empty, so that the content type stays application/grpc.
@@ -43,11 +43,14 @@ func (c pipelineCodec) Marshal(message any) (mem.BufferSlice, error) {
 }
 
 func (c pipelineCodec) Unmarshal(data mem.BufferSlice, message any) error {
-	receive, ok := message.(func(mem.BufferSlice) error)
-	if !ok {
+	switch message := message.(type) {
+	case func(mem.BufferSlice) error:
+		return message(data)
+	case *scanPage:
+		return message.unmarshal(data)
+	default:
 		return c.CodecV2.Unmarshal(data, message)
 	}
-	return receive(data)
 }
 
 // encodeGet encodes a PipelineOp with a get. The generated code would need reflection and 3 more allocations.
