@@ -276,6 +276,9 @@ class _Cursor(Cursor):
         if len(page) != self._limit:
             self._note(self._span)
 
+    def rows_by_page(self) -> AsyncGenerator[Iterable[Row[Any]]]:
+        return self.pages()
+
     def _is_pending(self, pending: Mapping[bytes, object]) -> bool:
         return any(contains(self._span, key) for key in list(pending))
 

@@ -8,7 +8,7 @@ import atexit
 import math
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from fulcrum import _wire as wire
 from fulcrum._core import Core, Retries
@@ -49,7 +49,7 @@ class OwnSnapshot:
             self._keep_at = now() + KEEP_EVERY
             in_background(self._keep(kv.KeepSnapshotRequest(snapshot=self.token)))
 
-    def keep_during[T](self, rows: list[T]) -> Iterator[T]:
+    def keep_during[T](self, rows: Iterable[T]) -> Iterator[T]:
         for row in rows:
             # This comparison saves a call for each row.
             if now() >= self._keep_at:

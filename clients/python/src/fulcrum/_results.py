@@ -2,7 +2,7 @@
 
 import copy
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, TypeVar
 
@@ -174,11 +174,12 @@ def values_of(found: kv.GetResponse | kv.ScanPage.Row) -> Sequence[pb.Value]:
     return (found.value,) if found.HasField("value") else tuple(found.siblings)
 
 
-def rows_of(page: kv.ScanPage, codec: Codec[V]) -> list[Row[V]]:
+def rows_of(page: kv.ScanPage, codec: Codec[V]) -> Iterator[Row[V]]:
+    """Creates each row on demand. Thousands at once would start the garbage collector again and again."""
     # Only a `leaderless` key can have siblings or a context. Each field that is read costs time.
     if page.receipts and page.receipts[0].mode != pb.MODE_LEADERLESS:
-        return [Row(row.key, (row.value,), codec) for row in page.rows]
-    return [Row(row.key, values_of(row), codec, row.context) for row in page.rows]
+        return (Row(row.key, (row.value,), codec) for row in page.rows)
+    return (Row(row.key, values_of(row), codec, row.context) for row in page.rows)
 
 
 class _WithReceipt:

@@ -26,7 +26,7 @@ class Scan[V = bytes]:
 
     async def __aiter__(self) -> AsyncGenerator[Row[V]]:
         with self._begin() as cursor:
-            async for page in cursor.pages():
+            async for page in cursor.rows_by_page():
                 for row in cursor.rows(page):
                     yield row
 
@@ -70,10 +70,15 @@ class Cursor:
     async def pages(self) -> AsyncGenerator[Batch[Row[Any]]]:
         async for page in self._responses():
             yield Batch(rows_of(page, self._access.codec), page.receipts)
-        if not self._is_at_limit():
-            self._note(self._span)
+        self._note_end()
 
-    def rows[V](self, page: list[Row[V]]) -> Iterable[Row[V]]:
+    async def rows_by_page(self) -> AsyncGenerator[Iterable[Row[Any]]]:
+        """Like `pages`, but faster, and without receipts."""
+        async for page in self._responses():
+            yield rows_of(page, self._access.codec)
+        self._note_end()
+
+    def rows[V](self, page: Iterable[Row[V]]) -> Iterable[Row[V]]:
         """Notes each row when the application takes it, because it may not take the next one."""
         rows = self._snapshot.keep_during(page) if self._snapshot.token else page
         return map(self._note_through, rows) if current_scope() else rows
@@ -86,6 +91,10 @@ class Cursor:
     def _note_through[V](self, row: Row[V]) -> Row[V]:
         self._note(through(self._span, row.key, self._request.reverse))
         return row
+
+    def _note_end(self) -> None:
+        if not self._is_at_limit():
+            self._note(self._span)
 
     def _note(self, span: Span) -> None:
         if scope := current_scope():

@@ -83,7 +83,7 @@ class Scan[V = bytes](_Wrapper):
 
     def __iter__(self) -> Iterator[Row[V]]:
         with self._inner._begin() as cursor:
-            for page in _iterate(cursor.pages()):
+            for page in _iterate(cursor.rows_by_page()):
                 yield from cursor.rows(page)
 
     def pages(self) -> Iterator[Batch[Row[V]]]:
