@@ -49,7 +49,7 @@ fn command_sections(command: &Command, inherited: &[&str]) -> String {
     let own: Vec<_> = command.get_arguments().filter(|own| !inherited.contains(&own.get_id().as_str())).collect();
     if !own.is_empty() {
         text += "\n| argument | meaning |\n| --- | --- |\n";
-        text.extend(own.iter().copied().map(argument_row));
+        text.extend(own.iter().copied().filter(|own| !own.is_hide_set()).map(argument_row));
     }
     text += &format!("\n```text\n{}\n```\n", command.get_after_long_help().or(command.get_after_help()).unwrap());
     let global = own.iter().filter(|own| own.is_global_set()).map(|own| own.get_id().as_str());
