@@ -116,8 +116,8 @@ impl Fetch {
         is_complete.then_some(result)
     }
 
-    /// Announces that the next walk of the running attempt ends after so many records or bytes. The pool then loads all
-    /// of them after the first miss. Does nothing outside an attempt.
+    /// Announces that each later walk of the running attempt ends after so many records or bytes. The pool then loads
+    /// all of them after the first miss. Does nothing outside an attempt.
     pub fn expect(records: usize, bytes: usize) {
         RUNNING.with_borrow_mut(|running| {
             if let Some(fetch) = running {

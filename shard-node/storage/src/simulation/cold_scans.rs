@@ -53,6 +53,10 @@ fn cold_scan(driver: &mut Driver, first: u32, rows: usize, direction: Direction)
 /// `expected` records.
 fn measure_scan(driver: &mut Driver, first: u32, rows: usize, direction: Direction, expected: usize) -> Cost {
     driver.open().unwrap();
+    scan_open_store(driver, first, rows, direction, expected)
+}
+
+fn scan_open_store(driver: &mut Driver, first: u32, rows: usize, direction: Direction, expected: usize) -> Cost {
     let range = group_range(GroupId(GROUP)).rest(direction, direction.before(&key(GROUP, first)));
     let store = driver.store();
     let scan = || {
@@ -112,6 +116,25 @@ fn an_announced_scan_needs_one_further_attempt_and_reads_several_blocks_at_once(
         assert_eq!(tenth.attempts, 2);
         assert!(tenth.read_bytes < all.read_bytes / 3, "{} of {} bytes", tenth.read_bytes, all.read_bytes);
     }
+}
+
+/// The event loop of this machine cannot read the page cache, as on macOS.
+#[test]
+fn the_blocks_of_a_long_scan_enter_a_full_cache() {
+    let mut driver = loaded();
+    driver.start().unwrap();
+    for number in KEYS..3 * KEYS {
+        driver.put(Space::State, key(GROUP, number), 1_000);
+    }
+    driver.close().unwrap();
+
+    driver.open().unwrap();
+    for number in KEYS + 300..3 * KEYS {
+        assert!(driver.store().get(Space::State, &key(GROUP, number)).unwrap().is_some());
+    }
+    let blocking_reads = driver.store().counts().blocking_reads;
+    let cost = scan_open_store(&mut driver, KEYS, 250, Direction::Forward, 250);
+    assert_eq!((cost.attempts, cost.blocking_reads), (2, blocking_reads));
 }
 
 #[test]

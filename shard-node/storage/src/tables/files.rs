@@ -180,8 +180,8 @@ impl TableFiles {
         Ok(block)
     }
 
-    /// Decodes a block that [`Span::block`] has returned. The data of a long walk evicts nothing from the cache, because
-    /// the operating system has it in memory too.
+    /// Decodes a block that [`Span::block`] has returned. A long walk evicts nothing for data that it has just found in
+    /// the page cache. The pool cannot rely on that cache, because some systems do not let the event loop read it.
     pub(super) fn block_of_span(
         &self,
         table: TableLocation,
@@ -191,7 +191,8 @@ impl TableFiles {
         access: Access,
         is_long_walk: bool,
     ) -> Result<Block, StorageError> {
-        if access == Access::Maintenance || (is_long_walk && kind == BlockKind::Data && self.blocks.is_full()) {
+        let may_skip_cache = access == Access::Request && is_long_walk && kind == BlockKind::Data;
+        if access == Access::Maintenance || (may_skip_cache && self.blocks.is_full()) {
             return self.decode(table, stored);
         }
 

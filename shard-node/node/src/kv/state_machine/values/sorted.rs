@@ -41,9 +41,11 @@ impl Values {
                 Err(_) => break,
             }
 
-            // The keys before this record have none. The range ends with the last key, so one remains.
+            // Only a malformed block can have a key beyond the range.
             let record = records.record();
-            let key = &record.key[STATE_PREFIX..];
+            let Some(key) = record.key.get(STATE_PREFIX..).filter(|key| *key <= &last.key[..]) else { break };
+
+            // The keys before this record have none.
             while &ops[headers.len()].key[..] < key {
                 headers.push(Summary::default());
             }
