@@ -187,8 +187,12 @@ impl MomentSearch {
         if now < self.pins_from {
             return self.await_cut(now);
         }
-        // A silent group must leave time for a round without it.
-        MomentEffect::Pin { until: now + self.until.since(now) / 2 }
+        match self.goal {
+            // A silent group must leave time for a round without it.
+            MomentGoal::Read => MomentEffect::Pin { until: now + self.until.since(now) / 2 },
+            // A client's snapshot needs every group, and a slow one would only be slow again.
+            MomentGoal::Snapshot => MomentEffect::Pin { until: self.until },
+        }
     }
 
     fn await_cut(&self, now: Mono) -> MomentEffect {
