@@ -346,9 +346,10 @@ impl LoadClients {
             if teller < TRANSFERS {
                 load.tellers.spawn(bank.transfers(client, number + teller, TRANSFER_EVERY));
             } else if teller == TRANSFERS {
-                // Only later snapshots can meet a fault, so this one must succeed.
+                // Only later snapshots can meet a fault, so this one must succeed. It needs up to four log entries in a
+                // row, which can exceed the deadline of the load on a busy machine.
                 if !has_zones {
-                    bank.statement(&client, number + teller, Statement::AtCut).await?;
+                    bank.statement(&cluster.client, number + teller, Statement::AtCut).await?;
                 }
                 load.tellers.spawn(bank.statements(client, number + teller, SNAPSHOT_EVERY, Statement::AtCut));
             } else {
