@@ -5,9 +5,11 @@ use super::{Format, KeyValueRecord, csv_file, json_lines, tsv};
 use flate2::{Compression, write::GzEncoder};
 use std::io::{self, BufWriter, Write};
 
+type Output = BufWriter<Box<dyn Write + Send>>;
+
 enum Sink {
-    Plain(BufWriter<Box<dyn Write + Send>>),
-    Gzip(BufWriter<GzEncoder<BufWriter<Box<dyn Write + Send>>>>),
+    Plain(Output),
+    Gzip(Box<BufWriter<GzEncoder<Output>>>),
 }
 
 /// Writes records in one format.
@@ -25,7 +27,7 @@ impl RecordWriter {
         let output = BufWriter::with_capacity(buffer_bytes, output);
         let sink = if gzip {
             // Each call of the compressor costs more than a line.
-            Sink::Gzip(BufWriter::with_capacity(buffer_bytes, GzEncoder::new(output, Compression::default())))
+            Sink::Gzip(Box::new(BufWriter::with_capacity(buffer_bytes, GzEncoder::new(output, Compression::default()))))
         } else {
             Sink::Plain(output)
         };
