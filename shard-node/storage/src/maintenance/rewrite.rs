@@ -100,7 +100,7 @@ impl Rewrite {
     }
 }
 
-/// The place of a record in a buffer. A [`Record`] would take more memory than many keys and values.
+/// The place of a record in a buffer. An owned record would take more memory than many keys and values.
 struct BufferedRecord {
     slot: Option<Slot>,
     key: Range<u32>,
