@@ -26,9 +26,13 @@ pub(super) enum Kind {
     Put,
     /// 256 puts at a time, coalesced by group
     PipelinedPut,
+    /// Batches of 256 new keys in ascending order, as in an import
+    SortedPut,
     Get,
     /// 50 rows of one group
     Scan,
+    /// One key in a count of all keys
+    Count,
     /// Reads a key in each of two groups, and then writes both
     Transfer,
 }
@@ -42,7 +46,8 @@ impl Kind {
     /// The number of operations in [`Workload::run`].
     pub(super) fn operations(self) -> usize {
         match self {
-            Kind::PipelinedPut | Kind::Get => 2 * KEYS,
+            Kind::PipelinedPut | Kind::SortedPut | Kind::Get => 2 * KEYS,
+            Kind::Count => 10 * KEYS,
             Kind::Put | Kind::Scan => 1_000,
             Kind::Transfer => 500,
         }
@@ -73,12 +78,18 @@ impl Workload {
 
     /// Performs the operations. Fails unless each succeeds.
     pub(super) fn run(&mut self) -> Result<Counts> {
-        let depth = if let Kind::PipelinedPut = self.kind { PIPELINE_DEPTH } else { 1 };
+        let depth = match self.kind {
+            Kind::PipelinedPut | Kind::SortedPut => PIPELINE_DEPTH,
+            Kind::Count => KEYS,
+            Kind::Put | Kind::Get | Kind::Scan | Kind::Transfer => 1,
+        };
         for _ in 0..self.kind.operations() / depth {
             match self.kind {
                 Kind::Put | Kind::PipelinedPut => self.put(depth)?,
+                Kind::SortedPut => self.put_sorted(depth)?,
                 Kind::Get => self.get()?,
                 Kind::Scan => self.scan()?,
+                Kind::Count => self.count()?,
                 Kind::Transfer => self.transfer()?,
             }
         }
@@ -101,6 +112,25 @@ impl Workload {
             let ops = vec![WriteOp::new(key, mutation())];
             writes.entry(group).or_default().push(WriteRequest::new(Some(idempotency), ops));
         }
+        self.write(writes)
+    }
+
+    fn put_sorted(&mut self, count: usize) -> Result<()> {
+        let sequence = Sequence(self.drawn + 1);
+        let idempotency =
+            IdempotencyKey { client: CLIENT, sequence, issued_at_ms: self.issued_at_ms, low_water: sequence };
+        let mut ops: BTreeMap<GroupId, Vec<WriteOp>> = BTreeMap::new();
+        for _ in 0..count {
+            self.drawn += 1;
+            let key = Bytes::from(format!("user{:012}", self.drawn));
+            ops.entry(self.world.keyspace().group_of(&key)).or_default().push(WriteOp::new(key, mutation()));
+        }
+        self.write(
+            ops.into_iter().map(|(group, ops)| (group, vec![WriteRequest::new(Some(idempotency), ops)])).collect(),
+        )
+    }
+
+    fn write(&mut self, writes: BTreeMap<GroupId, Vec<WriteRequest>>) -> Result<()> {
         for answer in self.world.execute(writes.into_iter().map(|(group, all)| (group, Operation::Write(all))))? {
             let is_written = matches!(&answer, Answer::Written(results) if results.iter().all(Result::is_ok));
             ensure!(is_written, "a put failed: {answer:?}");
@@ -123,6 +153,19 @@ impl Workload {
             [Answer::Rows { rows, .. }] if rows.len() == SCAN_ROWS as usize => Ok(()),
             other => bail!("a scan failed: {other:?}"),
         }
+    }
+
+    fn count(&mut self) -> Result<()> {
+        let query = Query::Count(ScanQuery::new(KeyRange::default(), KEYS as u32, 1 << 20));
+        let mut counted = 0;
+        for group in Vec::from_iter(self.world.keyspace().slots.sets().keys().copied()) {
+            match &self.read(group, query.clone())?[..] {
+                [Answer::Count { keys, next: None }] => counted += *keys as usize,
+                other => bail!("a count failed: {other:?}"),
+            }
+        }
+        ensure!(counted == KEYS, "a count has found {counted} of {KEYS} keys");
+        Ok(())
     }
 
     fn read(&mut self, group: GroupId, query: Query) -> Result<Vec<Answer>> {
