@@ -41,7 +41,7 @@ pub struct RecordRef<'a> {
     /// See [`Record::overhead`].
     pub(super) overhead: usize,
     /// See [`Record::hidden`].
-    pub(super) hidden: Version,
+    pub hidden: Version,
 }
 
 impl<'a> RecordRef<'a> {

@@ -15,15 +15,16 @@
 
 use crate::kv::state_machine::value::Summary;
 use crate::kv::state_machine::{Command, StateMachine};
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use fulcrum_cluster::key::LimitError;
 use fulcrum_cluster::limits::{MAX_RANGE_PAGE_ROWS, MAX_TRANSACTION_BYTES};
 use fulcrum_cluster::locks;
-use fulcrum_storage::{STATE_PREFIX, StorageError, Store};
+use fulcrum_storage::{RecordRef, STATE_PREFIX, StorageError, Store};
 use fulcrum_types::{
     Direction, Entry, KeyRange, LogPosition, ObservedRange, RangeCheck, RangeQuery, ReplicatedTime, RequestError,
-    RowDigest, Version, VersionedValue,
+    RowDigest, Version,
 };
+use std::ops::ControlFlow::{self, Break, Continue};
 
 /// Maximum work that a read spends on the removed keys of one range, and that one step of a check spends on all its
 /// records. A small record counts 1.
@@ -57,13 +58,22 @@ impl From<LimitError> for TransactionReadError {
 }
 
 /// A record that a walk has found.
-struct RangeRecord {
-    key: Bytes,
+struct RangeRecord<'a> {
+    stored: RecordRef<'a>,
+    key: &'a [u8],
     /// `None` if the key is deleted or its value has expired.
-    summary: Option<Summary>,
+    header: Option<Summary>,
     /// For a run of removed keys, this is their highest version.
     version: Version,
-    work: usize,
+}
+
+impl<'a> RangeRecord<'a> {
+    fn new(stored: RecordRef<'a>, now: ReplicatedTime) -> Result<Self, StorageError> {
+        let key = &stored.key[STATE_PREFIX..];
+        let header = stored.value.map(Summary::decode_header).transpose()?;
+        let version = header.as_ref().and_then(|header| header.version).unwrap_or(stored.hidden);
+        Ok(Self { stored, key, header: header.filter(|header| header.live_version(now).is_some()), version })
+    }
 }
 
 /// The sum of the records of a walk.
@@ -75,9 +85,9 @@ struct Tally {
 }
 
 impl Tally {
-    fn add(&mut self, record: &RangeRecord) {
-        match record.summary {
-            Some(_) => self.digest.add_row(&record.key, record.version),
+    fn add(&mut self, record: &RangeRecord<'_>) {
+        match record.header {
+            Some(_) => self.digest.add_row(record.key, record.version),
             None => self.removed = self.removed.max(record.version),
         }
     }
@@ -109,13 +119,13 @@ struct SkipBudget {
 }
 
 impl SkipBudget {
-    fn spend(&mut self, record: &RangeRecord) -> Result<(), TransactionReadError> {
+    fn spend(&mut self, record: &RangeRecord<'_>) -> Result<(), TransactionReadError> {
         let was_in_run = self.is_in_run;
-        self.is_in_run = record.summary.is_none();
+        self.is_in_run = record.header.is_none();
 
         // The first key of a run is free, because every attempt must read it.
         if was_in_run && self.is_in_run {
-            self.spent += record.work.min(REMOVED_WORK_MAX);
+            self.spent += record.stored.work().min(REMOVED_WORK_MAX);
         }
         if self.spent > WORK_MAX { Err(TransactionReadError::Unfinished) } else { Ok(()) }
     }
@@ -154,30 +164,23 @@ impl EntryRanges {
 impl StateMachine {
     /// Walks over a range. Values count as removed if they have expired at `now`, which must not precede the expiry
     /// clock.
-    fn range_records<'a>(
-        &'a self,
-        store: &'a Store,
+    fn visit_range<E: From<StorageError>>(
+        &self,
+        store: &Store,
         range: &KeyRange,
         direction: Direction,
         now: ReplicatedTime,
-    ) -> impl Iterator<Item = Result<RangeRecord, StorageError>> + use<'a> {
-        let sides = direction.order(locks::outside_reserved(range));
-        let records = sides.flat_map(move |side| self.values.walk(store, &side, direction, self.expiry_clock.now()));
-        records.map(move |record| {
-            let record = record?;
-            let work = record.work();
-            // A slice of the key would allocate.
-            let mut key = record.key;
-            key.advance(STATE_PREFIX);
-            let Some(stored) = record.value else {
-                return Ok(RangeRecord { key, summary: None, version: record.hidden, work });
-            };
-
-            let summary = Summary::decode(stored)?;
-            let version = summary.version.unwrap_or_default();
-            let summary = summary.live_version(now).map(|_| summary);
-            Ok(RangeRecord { key, summary, version, work })
-        })
+        mut visit: impl FnMut(&RangeRecord<'_>) -> Result<ControlFlow<()>, E>,
+    ) -> Result<(), E> {
+        for side in direction.order(locks::outside_reserved(range)) {
+            let mut records = self.values.walk(store, &side, direction, self.expiry_clock.now());
+            while records.advance()? {
+                if visit(&RangeRecord::new(records.record(), now)?)?.is_break() {
+                    return Ok(());
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Reads the first page of a range as of the applied position, without its intents. Adds the page to `response`.
@@ -193,40 +196,34 @@ impl StateMachine {
         let mut bytes = 0;
         let mut next = None;
 
-        for record in self.range_records(store, &query.range, direction, self.expiry_clock.now()) {
-            let record = record?;
-            budget.spend(&record)?;
-            let RangeRecord { key, summary: Some(summary), version, .. } = record else { continue };
+        self.visit_range::<TransactionReadError>(store, &query.range, direction, self.expiry_clock.now(), |record| {
+            budget.spend(record)?;
+            let RangeRecord { stored, key, header: Some(header), .. } = record else { return Ok(Continue(())) };
 
-            // The summary tells whether the row fits, before a large value is read.
-            let row_bytes = key.len() + if query.keys_only { 0 } else { summary.length.unwrap_or(0) };
+            // The header tells whether the row fits, before a large value is read.
+            let row_bytes = key.len() + if query.keys_only { 0 } else { header.length.unwrap_or(0) };
             let is_page_full = !rows.is_empty() && bytes + row_bytes > query.max_bytes as usize;
             let is_response_full =
                 response.values >= MAX_RANGE_PAGE_ROWS || response.bytes + row_bytes > MAX_TRANSACTION_BYTES;
             if is_page_full || is_response_full {
-                next = Some(direction.before(&key));
-                break;
+                next = Some(direction.before(key));
+                return Ok(Break(()));
             }
 
             // A parent has the keys of its child until it has settled the split.
             response.values += 1;
-            if !query.slots.contains(self.ownership.slot_of(&key)) {
-                continue;
+            if !query.slots.contains(self.ownership.slot_of(key)) {
+                return Ok(Continue(()));
             }
             bytes += row_bytes;
             response.bytes += row_bytes;
-            let expires_at_ms = summary.due_ms;
-            let value = match summary.small_value {
-                _ if query.keys_only => Bytes::new(),
-                Some(value) => value,
-                None => self.place.large_value(store, &key, &summary)?,
-            };
-            next = (rows.len() + 1 >= query.limit as usize).then(|| direction.after(&key));
-            rows.push((key, VersionedValue { value, version, expires_at_ms }));
-            if next.is_some() {
-                break;
+            rows.push((Bytes::copy_from_slice(key), self.place.row(store, query.keys_only, key, stored, header)?));
+            if rows.len() < query.limit as usize {
+                return Ok(Continue(()));
             }
-        }
+            next = Some(direction.after(key));
+            Ok(Break(()))
+        })?;
 
         // An intent commits with the version of its prepare, so a validation must look for changes from there on.
         let covered = query.range.covered(direction, next.as_ref());
@@ -300,29 +297,31 @@ impl StateMachine {
         let mut work = 0;
         let mut values = 0;
         for (RangeWalk { tally, rest }, check) in ranges.walks.iter_mut().zip(checks).skip(ranges.finished) {
-            let mut last_key: Option<Bytes> = None;
-            for record in self.range_records(store, rest, Direction::Forward, now) {
-                let has_ended_step = work >= WORK_MAX || values >= VALUES_PER_STEP;
-                if (has_ended_step || record.is_err())
-                    && let Some(last_key) = &last_key
-                {
-                    rest.start = Direction::Forward.after(last_key);
-                }
-                let record = record?;
+            let mut last_key = Vec::new();
+            let mut has_ended_step = false;
+            let visited = self.visit_range::<StorageError>(store, rest, Direction::Forward, now, |record| {
+                has_ended_step = work >= WORK_MAX || values >= VALUES_PER_STEP;
                 if has_ended_step {
-                    return Ok(false);
+                    return Ok(Break(()));
                 }
-                work += record.work;
-                values += usize::from(record.summary.is_some());
-                if record.summary.is_none() || check.slots.contains(self.ownership.slot_of(&record.key)) {
-                    tally.add(&record);
+                work += record.stored.work();
+                values += usize::from(record.header.is_some());
+                if record.header.is_none() || check.slots.contains(self.ownership.slot_of(record.key)) {
+                    tally.add(record);
                 }
-                last_key = Some(record.key);
+                record.key.clone_into(&mut last_key);
 
                 // A range with more rows than the read has changed, so the rest does not matter.
-                if tally.digest.rows > check.digest.rows {
-                    break;
-                }
+                Ok(if tally.digest.rows > check.digest.rows { Break(()) } else { Continue(()) })
+            });
+
+            // No key is empty.
+            if !last_key.is_empty() {
+                rest.start = Direction::Forward.after(&last_key);
+            }
+            visited?;
+            if has_ended_step {
+                return Ok(false);
             }
             ranges.finished += 1;
         }
