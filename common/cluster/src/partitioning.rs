@@ -22,6 +22,7 @@ pub enum Partitioning {
 impl Partitioning {
     /// Returns the part of `key` that determines its slot.
     #[must_use]
+    #[inline]
     pub fn partition_key(self, key: &[u8]) -> &[u8] {
         self.find(key).map_or(key, |part| &key[part])
     }

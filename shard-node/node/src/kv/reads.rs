@@ -146,6 +146,8 @@ impl ReadPath<'_> {
     }
 
     /// Keeps the result of a read until the lease has been checked again.
+    // A call would copy the whole read.
+    #[inline(always)]
     fn await_release(
         &mut self,
         node: &mut NodeContext,
