@@ -58,8 +58,8 @@ thread_local! {
 pub struct Fetch {
     /// `None` until the first miss, so that a read from memory allocates nothing.
     misses: Option<Box<Misses>>,
-    /// See [`Fetch::expect`].
-    expected: WalkSize,
+    /// See [`Fetch::announce`].
+    announced: WalkSize,
 }
 
 /// How much a walk reads.
@@ -118,10 +118,10 @@ impl Fetch {
 
     /// Announces that each later walk of the running attempt ends after so many records or bytes. The pool then loads
     /// all of them after the first miss. Does nothing outside an attempt.
-    pub fn expect(records: usize, bytes: usize) {
+    pub fn announce(records: usize, bytes: usize) {
         RUNNING.with_borrow_mut(|running| {
             if let Some(fetch) = running {
-                fetch.expected = WalkSize { records, bytes };
+                fetch.announced = WalkSize { records, bytes };
             }
         });
     }
@@ -158,8 +158,8 @@ impl Fetch {
 }
 
 /// Returns what the running attempt has announced, or else zeros.
-pub(super) fn expected() -> WalkSize {
-    RUNNING.with_borrow(|running| running.as_ref().map(|fetch| fetch.expected).unwrap_or_default())
+pub(super) fn announced() -> WalkSize {
+    RUNNING.with_borrow(|running| running.as_ref().map(|fetch| fetch.announced).unwrap_or_default())
 }
 
 /// Records that a block is not in memory. Returns whether the caller must wait for it all the same.

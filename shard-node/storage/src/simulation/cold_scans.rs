@@ -60,7 +60,7 @@ fn scan_open_store(driver: &mut Driver, first: u32, rows: usize, direction: Dire
     let range = group_range(GroupId(GROUP)).rest(direction, direction.before(&key(GROUP, first)));
     let store = driver.store();
     let scan = || {
-        Fetch::expect(expected, usize::MAX);
+        Fetch::announce(expected, usize::MAX);
         store.walk(Space::State, &range.start, &range.end, direction).take(rows).flatten().count()
     };
 

@@ -47,14 +47,14 @@ impl TableLocation {
 
 /// Adjacent blocks of a table, as they are stored.
 #[derive(Default)]
-pub(super) struct Span {
+pub(super) struct Extent {
     /// Where the bytes begin in the table.
     offset: u64,
     bytes: Bytes,
 }
 
-impl Span {
-    /// Returns a block if the span has all of it, and it is intact.
+impl Extent {
+    /// Returns a block if the extent has all of it, and it is intact.
     pub(super) fn block(&self, handle: Handle) -> Option<Bytes> {
         let start = handle.offset.checked_sub(self.offset)? as usize;
         let stored = self.bytes.get(start..)?.get(..handle.length as usize)?;
@@ -170,19 +170,19 @@ impl TableFiles {
         access: Access,
     ) -> Result<Block, StorageError> {
         let stored = match access {
-            Access::Request => self.read_for_request(table, table.locate(handle))?,
-            Access::Fetch | Access::Maintenance => self.read(table, table.locate(handle))?,
+            Access::Request => self.read_for_request(table, handle)?,
+            Access::Fetch | Access::Maintenance => self.read(table, table.locate(handle))?.into(),
         };
-        let block = self.decode(table, stored.into())?;
+        let block = self.decode(table, stored)?;
         if access != Access::Maintenance {
             self.blocks.insert(kind, table.id_of(handle), block.clone());
         }
         Ok(block)
     }
 
-    /// Decodes a block that [`Span::block`] has returned. A long walk evicts nothing for data that it has just found in
+    /// Decodes a block that [`Extent::block`] has returned. A long walk evicts nothing for data that it has just found in
     /// the page cache. The pool cannot rely on that cache, because some systems do not let the event loop read it.
-    pub(super) fn block_of_span(
+    pub(super) fn block_of_extent(
         &self,
         table: TableLocation,
         handle: Handle,
@@ -196,7 +196,7 @@ impl TableFiles {
             return self.decode(table, stored);
         }
 
-        // A cached block must not keep its whole span in memory.
+        // A cached block must not keep its whole extent in memory.
         let block = self.decode(table, Bytes::copy_from_slice(&stored))?;
         self.blocks.insert(kind, table.id_of(handle), block.clone());
         Ok(block)
@@ -206,47 +206,39 @@ impl TableFiles {
         Block::decode(stored).ok_or_else(|| self.report_unreadable(table, "a block is malformed"))
     }
 
-    /// Reads a part of a table. The event loop gets it only from the page cache. After a failure, the span is empty, and
+    /// Reads a part of a table. The event loop gets it only from the page cache. After a failure, the extent is empty, and
     /// the reads of the single blocks repair or report the cause.
-    pub(super) fn read_span(&self, table: TableLocation, extent: Range<u64>, access: Access) -> Span {
-        let mut bytes = vec![0; extent.end.saturating_sub(extent.start) as usize];
-        let in_file = extent.start.saturating_add(table.id.offset);
+    pub(super) fn read_extent(&self, table: TableLocation, place: Range<u64>, access: Access) -> Extent {
+        let mut bytes = vec![0; place.end.saturating_sub(place.start) as usize];
+        let in_file = place.start.saturating_add(table.id.offset);
         let is_read = if access == Access::Request {
             self.open.get(table.id.file).is_some_and(|file| file.read_cached_at(&mut bytes, in_file))
         } else {
             fetch::note_read(bytes.len());
             self.open(table.id.file).and_then(|file| file.read_exact_at(&mut bytes, in_file)).is_ok()
         };
-        if is_read { Span { offset: extent.start, bytes: bytes.into() } } else { Span::default() }
+        if is_read { Extent { offset: place.start, bytes: bytes.into() } } else { Extent::default() }
     }
 
     /// Reads a block on the event loop. It waits for the disk only if no attempt can be repeated instead.
-    fn read_for_request(&self, table: TableLocation, handle: Handle) -> Result<Vec<u8>, StorageError> {
-        if let Some(stored) = self.read_page_cache(table.id.file, handle) {
+    fn read_for_request(&self, table: TableLocation, handle: Handle) -> Result<Bytes, StorageError> {
+        if let Some(stored) = self.read_extent(table, handle.offset..handle.end(), Access::Request).block(handle) {
             return Ok(stored);
         }
-        if !fetch::must_wait(FileOffset { file: table.id.file, offset: handle.offset }) {
+        if !fetch::must_wait(table.id_of(handle)) {
             return Err(StorageError::NotInMemory);
         }
 
         self.counters.blocking_reads.fetch_add(1, Ordering::Relaxed);
-        self.read(table, handle)
-    }
-
-    /// Reads a block if the operating system has it in memory.
-    fn read_page_cache(&self, file: u64, handle: Handle) -> Option<Vec<u8>> {
-        let file = self.open.get(file)?;
-        let mut stored = vec![0; handle.length as usize];
-        let is_intact = file.read_cached_at(&mut stored, handle.offset) && handle.matches(&stored);
-        is_intact.then_some(stored)
+        self.read(table, table.locate(handle)).map(Bytes::from)
     }
 
     /// Returns consecutive data blocks as they are stored. Intact blocks need only one read together.
     pub(super) fn read_adjacent(&self, table: TableLocation, blocks: &[Handle]) -> Result<Vec<Bytes>, StorageError> {
         let (Some(&first), Some(last)) = (blocks.first(), blocks.last()) else { return Ok(Vec::new()) };
-        let span = self.read_span(table, first.offset..last.end(), Access::Maintenance);
+        let extent = self.read_extent(table, first.offset..last.end(), Access::Maintenance);
         let read_alone = |block: Handle| self.read(table, table.locate(block)).map(Bytes::from);
-        blocks.iter().map(|block| span.block(*block).map_or_else(|| read_alone(*block), Ok)).collect()
+        blocks.iter().map(|block| extent.block(*block).map_or_else(|| read_alone(*block), Ok)).collect()
     }
 
     /// Reads a block from the disk. If it is damaged, restores it from the parity.

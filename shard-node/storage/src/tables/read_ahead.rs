@@ -1,7 +1,7 @@
 //! The event loop's walk over one tree. If it misses a block, the pool loads the blocks from there on.
 //!
 //! Each attempt begins its walk again, so the pool should load all that the next one needs. It loads the rest of what
-//! the read has [announced](crate::Fetch::expect), and at least twice as much as the walk has passed.
+//! the read has [announced](crate::Fetch::announce), and at least twice as much as the walk has passed.
 
 use super::tree::MergeCursor;
 use super::{Access, Tables, Tree, walk_runs};
@@ -51,7 +51,7 @@ impl<'a> TreeCursor<'a> {
             None => KeyRange::clone(&self.range),
         };
         let least_bytes = passed.bytes + (2 * passed.bytes).min(READ_AHEAD_BYTES_MAX);
-        let expected = fetch::expected();
+        let announced = fetch::announced();
         let tree = self.tree.clone();
         let files = self.tables.files.clone();
 
@@ -60,7 +60,7 @@ impl<'a> TreeCursor<'a> {
             let mut records = walk_runs(tree.runs(), &files, &rest, direction, Access::Fetch);
             while let Ok(true) = records.advance() {
                 loaded.add(&records.record());
-                if loaded.bytes >= least_bytes && loaded.reaches(expected) {
+                if loaded.bytes >= least_bytes && loaded.reaches(announced) {
                     return;
                 }
             }

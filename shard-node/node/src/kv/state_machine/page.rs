@@ -49,7 +49,7 @@ impl<'a> OpenPage<'a> {
     pub(super) fn new(scan: &'a ScanQuery) -> Self {
         // The values count as skipped work if the page has only keys. A scan also reads the row after its last one.
         let bytes = if scan.keys_only { 2 * SKIPPED_MAX * BYTES_PER_WORK } else { scan.max_bytes as usize };
-        Fetch::expect(scan.limit as usize + 1, bytes);
+        Fetch::announce(scan.limit as usize + 1, bytes);
         Self { scan, only_counts: false, rows: Vec::new(), count: 0, bytes: 0, keys: BytesMut::new() }
     }
 

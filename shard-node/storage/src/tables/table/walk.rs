@@ -1,20 +1,20 @@
 //! Walks over the records of one run, block by block.
 //!
-//! A long walk reads adjacent data blocks as one [`Span`], because a system call costs more than the copy of a block.
-//! A span is as long as the blocks that the walk has passed, so the walk reads at most twice what it needs.
+//! A long walk reads adjacent data blocks as one [`Extent`], because a system call costs more than the copy of a block.
+//! An extent is as long as the blocks that the walk has passed, so the walk reads at most twice what it needs.
 
 use super::Table;
 use crate::cursor::{Cursor, RecordRef};
 use crate::error::StorageError;
 use crate::tables::block::{BLOCK_BYTES, Block, Handle};
-use crate::tables::files::{Access, Span, TableFiles};
+use crate::tables::files::{Access, Extent, TableFiles};
 use fulcrum_types::{Direction, KeyRange};
 use std::borrow::Borrow;
 use std::ops::Range;
 
-/// Limits of the length of a span.
-const SPAN_BYTES_MIN: u64 = 2 * BLOCK_BYTES as u64;
-const SPAN_BYTES_MAX: u64 = 128 * 1024;
+/// Limits of the length of an extent.
+const EXTENT_BYTES_MIN: u64 = 2 * BLOCK_BYTES as u64;
+const EXTENT_BYTES_MAX: u64 = 128 * 1024;
 
 /// A depth-first walk over the blocks of tables with disjoint keys. It includes tombstones.
 pub(crate) struct RunCursor<'a, R> {
@@ -28,8 +28,8 @@ pub(crate) struct RunCursor<'a, R> {
     next_block: Option<Handle>,
     /// The blocks from the root down, each with the positions that are left.
     path: Vec<(Block, Range<usize>)>,
-    span: Span,
-    /// Size of the data blocks that the walk has entered since its start, or since a span was not readable.
+    extent: Extent,
+    /// Size of the data blocks that the walk has entered since its start, or since an extent was not readable.
     passed_bytes: u64,
     /// The whole key of the current record, and the place of its value in the last block of `path`.
     key: Vec<u8>,
@@ -54,7 +54,7 @@ impl<'a, R: Borrow<KeyRange>> RunCursor<'a, R> {
             access,
             next_block: None,
             path: Vec::new(),
-            span: Span::default(),
+            extent: Extent::default(),
             passed_bytes: 0,
             key: Vec::new(),
             value: None,
@@ -72,7 +72,7 @@ impl<'a, R: Borrow<KeyRange>> RunCursor<'a, R> {
         let (start, end) = table.bounds_within(self.range.borrow());
         self.next_block = (start < end).then_some(table.root);
         self.table = table;
-        self.span = Span::default();
+        self.extent = Extent::default();
         true
     }
 
@@ -110,7 +110,7 @@ impl<'a, R: Borrow<KeyRange>> RunCursor<'a, R> {
 
     fn data_block(&mut self, handle: Handle) -> Result<Block, StorageError> {
         let Self { table, files, access, .. } = *self;
-        let span_bytes = self.passed_bytes.min(SPAN_BYTES_MAX);
+        let extent_bytes = self.passed_bytes.min(EXTENT_BYTES_MAX);
         self.passed_bytes += u64::from(handle.length);
 
         let kind = table.kind_of_level(0);
@@ -118,20 +118,20 @@ impl<'a, R: Borrow<KeyRange>> RunCursor<'a, R> {
             return Ok(block);
         }
 
-        let mut stored = self.span.block(handle);
+        let mut stored = self.extent.block(handle);
         if stored.is_none()
-            && span_bytes >= SPAN_BYTES_MIN
-            && let Some(extent) = self.extent_from(handle, span_bytes)
+            && extent_bytes >= EXTENT_BYTES_MIN
+            && let Some(place) = self.place_from(handle, extent_bytes)
         {
-            self.span = files.read_span(table.location(), extent, access);
-            stored = self.span.block(handle);
+            self.extent = files.read_extent(table.location(), place, access);
+            stored = self.extent.block(handle);
             if stored.is_none() {
                 self.passed_bytes = 0;
             }
         }
         match stored {
             Some(stored) => {
-                files.block_of_span(table.location(), handle, stored, kind, access, span_bytes == SPAN_BYTES_MAX)
+                files.block_of_extent(table.location(), handle, stored, kind, access, extent_bytes == EXTENT_BYTES_MAX)
             }
             None => files.read_block(table.location(), handle, kind, access),
         }
@@ -139,7 +139,7 @@ impl<'a, R: Borrow<KeyRange>> RunCursor<'a, R> {
 
     /// Returns the place of a data block and of up to `bytes` after it in the walk. `None` if its parent has no further
     /// block in the range.
-    fn extent_from(&self, first: Handle, bytes: u64) -> Option<Range<u64>> {
+    fn place_from(&self, first: Handle, bytes: u64) -> Option<Range<u64>> {
         let (index, positions) = self.path.last()?;
         let position =
             if self.direction == Direction::Forward { positions.clone().next_back() } else { positions.clone().next() };
