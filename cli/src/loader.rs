@@ -16,11 +16,11 @@ pub(crate) use requests::write_batch;
 
 use crate::outage::is_temporary;
 use crate::records::KeyValueRecord;
+use foldhash::HashSet;
 use fulcrum_client::{Error, Keyspace, KeyspaceOptions};
 use fulcrum_types::{Conflicts, Version, WriteOutcome};
 use futures::stream::{FuturesOrdered, StreamExt};
 use std::cell::Cell;
-use std::collections::HashSet;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use xxhash_rust::xxh3::xxh3_64;
@@ -213,7 +213,7 @@ async fn run_batches<F: Future<Output = LoadResult>>(
     let mut loaded = LoadResult::default();
     let mut done_line = 0;
     let mut in_flight = FuturesOrdered::new();
-    let mut keys_in_flight = HashSet::new();
+    let mut keys_in_flight = HashSet::default();
     let mut next: Option<PendingBatch> = None;
 
     loop {
@@ -260,6 +260,7 @@ mod tests {
     use super::requests::{WriteKind, keys_to_repeat, split_into_requests};
     use super::*;
     use fulcrum_types::RequestError;
+    use std::collections::HashSet;
 
     fn numbered(line: u64, size: usize) -> NumberedRecord {
         NumberedRecord {

@@ -9,6 +9,8 @@ use super::{Input, MAX_LINE_BYTES, Quoting};
 use anyhow::bail;
 use std::io;
 
+/// Most fields fit into this room, and need no second allocation.
+const FIELD_BYTES: usize = 32;
 const REMEDY: &str = "correct the quotes, or add `--quoting none` if all quotes are ordinary text";
 const INNER_REMEDY: &str = "correct the quotes, or add `--quoting inner` if it is ordinary text";
 
@@ -90,7 +92,7 @@ impl RowReader {
 
     fn split(&mut self) -> io::Result<Option<Row>> {
         let mut row = Row { first_line: self.line, ..Row::default() };
-        let mut field = Vec::new();
+        let mut field = Vec::with_capacity(FIELD_BYTES);
         let mut state = State::Start;
         for _ in 0..MAX_LINE_BYTES {
             let line = self.line;
@@ -112,7 +114,7 @@ impl RowReader {
                     return Ok(Some(Row { last_line: line, lacks_line_end: end.is_none(), ..row }));
                 }
                 (_, Some(byte)) if byte == self.dialect.delimiter => {
-                    row.fields.push(std::mem::take(&mut field));
+                    row.fields.push(std::mem::replace(&mut field, Vec::with_capacity(FIELD_BYTES)));
                     State::Start
                 }
                 (State::Start, Some(b' ')) if self.dialect.skips_spaces && !row.fields.is_empty() => State::Start,

@@ -253,7 +253,9 @@ impl TableReader {
                 if used.clone().filter(|(name, _)| name.is_empty()).count() > 1 {
                     bail!("several columns without a name have text in this row; name them in the header");
                 }
-                let mut json = serde_json::Serializer::new(Vec::new());
+                // Two strings of JSON need 6 further bytes, unless they have escapes.
+                let bytes = used.clone().map(|(name, text)| name.len() + text.as_ref().map_or(2, String::len) + 6);
+                let mut json = serde_json::Serializer::new(Vec::with_capacity(1 + bytes.sum::<usize>()));
                 json.collect_map(used)?;
                 json.into_inner()
             }
