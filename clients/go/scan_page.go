@@ -41,12 +41,7 @@ func (f *fields) usualRow(value *pb.Value) []byte {
 	rest := *f
 	row := rest.content(rowsField)
 	key, stored := row.content(rowKeyField), row.content(rowValueField)
-	if key == nil || stored == nil || len(row) > 0 {
-		return nil
-	}
-	value.Value = stored.content(valueField)
-	value.Version, value.ExpiresAtMs = stored.number(versionField), stored.number(expiryField)
-	if len(stored) > 0 {
+	if key == nil || stored == nil || len(row) > 0 || !stored.usualValue(value) {
 		return nil
 	}
 	*f = rest

@@ -38,9 +38,23 @@ func spanOf(keys Range) span {
 	return all.overlap(span{keys.Start, keys.End})
 }
 
+// knownKey is a key that a scan has found, or that the transaction has written.
+type knownKey struct {
+	keyState
+	// value is nil unless a scan has found the key.
+	value *pb.Value
+}
+
+func compareKeys(a, b knownKey) int { return strings.Compare(a.key, b.key) }
+
+func searchKey(ascending []knownKey, key string) (index int, isFound bool) {
+	return slices.BinarySearchFunc(ascending, key, func(row knownKey, key string) int { return strings.Compare(row.key, key) })
+}
+
 // scannedRows has the stored rows that the scans of one attempt have found in a keyspace.
 type scannedRows struct {
-	rows map[string]*pb.Value
+	// rows is in ascending order.
+	rows []knownKey
 	// unread has the keys that no scan has covered, in ascending order.
 	unread []span
 }
@@ -57,7 +71,7 @@ type rangeScan struct {
 
 func (tx *Tx) beginScan(keyspace string, keys Range) *rangeScan {
 	if tx.scanned[keyspace] == nil {
-		tx.scanned[keyspace] = &scannedRows{map[string]*pb.Value{}, []span{{"", noEnd}}}
+		tx.scanned[keyspace] = &scannedRows{unread: []span{{"", noEnd}}}
 	}
 	all := spanOf(keys)
 	scan := &rangeScan{scanned: tx.scanned[keyspace], name: rangeName{keyspace, keys}, all: all, unread: all}
@@ -111,11 +125,14 @@ func (s *rangeScan) add(limit int, rows []*pb.RangeRows_Row) {
 		covered = covered.through(rows[limit-1].Key, s.name.Reverse)
 	}
 
+	// The first read of a key counts.
+	known := slices.Grow(s.scanned.rows, len(rows))
 	for _, row := range rows {
-		if s.scanned.rows[string(row.Key)] == nil {
-			s.scanned.rows[string(row.Key)] = row.Value
-		}
+		known = append(known, knownKey{keyState{keyName: keyName{s.name.keyspace, string(row.Key)}}, row.Value})
 	}
+	slices.SortStableFunc(known, compareKeys)
+	s.scanned.rows = slices.CompactFunc(known, func(a, b knownKey) bool { return a.key == b.key })
+
 	if !covered.isEmpty() {
 		var rest []span
 		for _, old := range s.scanned.unread {

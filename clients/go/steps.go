@@ -6,7 +6,6 @@ import (
 	"strings"
 
 	pb "fulcrum.example/fulcrum/fulcrumpb"
-	"google.golang.org/protobuf/proto"
 )
 
 type keyName struct{ keyspace, key string }
@@ -39,8 +38,8 @@ func (s *keyState) onlyIncrements() bool {
 
 // overlay returns a copy of the value that the transaction sees, or nil.
 func (s *keyState) overlay(stored *pb.Value) (*pb.Value, error) {
-	if len(s.steps) == 0 {
-		return proto.CloneOf(stored), nil
+	if len(s.steps) == 0 && stored != nil {
+		return &pb.Value{Value: slices.Clone(stored.Value), Version: stored.Version, ExpiresAtMs: stored.ExpiresAtMs}, nil
 	}
 	put, err := s.applySteps(stored)
 	if put == nil {

@@ -3,7 +3,6 @@ package fulcrum
 import (
 	"cmp"
 	"context"
-	"maps"
 	"math"
 	"slices"
 	"sync"
@@ -87,7 +86,7 @@ func (k TxKeyspace[V]) GetMany(ctx context.Context, keys []string) ([]*Entry[V],
 // This call or the commit fails with [ErrInvalid] above 16 ranges or 10,000 entries in all. Keys that an earlier scan
 // has covered count towards no limit.
 func (k TxKeyspace[V]) Scan(ctx context.Context, keys Range) ([]Entry[V], error) {
-	var rows []*pb.RangeRows_Row
+	var rows []knownKey
 	err := k.tx.use(k.keyspace.requests, func() (err error) {
 		rows, err = k.tx.scan(ctx, k.keyspace.name, keys)
 		return err
@@ -98,7 +97,7 @@ func (k TxKeyspace[V]) Scan(ctx context.Context, keys Range) ([]Entry[V], error)
 
 	entries := make([]Entry[V], len(rows))
 	for index, row := range rows {
-		if entries[index], err = decodeRow(k.keyspace.codec, keys, string(row.Key), row.Value); err != nil {
+		if entries[index], err = decodeRow(k.keyspace.codec, keys, row.key, row.value); err != nil {
 			return nil, err
 		}
 	}
@@ -289,7 +288,7 @@ func (tx *Tx) observe(ctx context.Context, states []*keyState) error {
 }
 
 // scan returns the stored rows of a range with the buffered writes applied.
-func (tx *Tx) scan(ctx context.Context, keyspace string, keys Range) ([]*pb.RangeRows_Row, error) {
+func (tx *Tx) scan(ctx context.Context, keyspace string, keys Range) ([]knownKey, error) {
 	if err := keys.resolve(); err != nil {
 		return nil, err
 	}
@@ -303,7 +302,7 @@ func (tx *Tx) scan(ctx context.Context, keyspace string, keys Range) ([]*pb.Rang
 		case err != nil:
 			return nil, err
 		case keys.Limit > 0 && len(rows) == keys.Limit:
-			tx.cover(ctx, keyspace, scan.all.through(rows[keys.Limit-1].Key, keys.Reverse))
+			tx.cover(ctx, keyspace, scan.all.through([]byte(rows[keys.Limit-1].key), keys.Reverse))
 			return rows, nil
 		case scan.isComplete:
 			tx.cover(ctx, keyspace, scan.all)
@@ -313,7 +312,7 @@ func (tx *Tx) scan(ctx context.Context, keyspace string, keys Range) ([]*pb.Rang
 		// Each buffered delete can remove a row of the response.
 		needed := 0
 		if keys.Limit > 0 {
-			isKept := func(state *keyState) bool { return !state.isDeleted() }
+			isKept := func(known knownKey) bool { return !known.isDeleted() }
 			deletes := slices.DeleteFunc(tx.knownKeys(scan, scan.unread), isKept)
 			needed = min(keys.Limit, math.MaxInt32/2) - len(rows) + len(deletes)
 		}
@@ -323,22 +322,23 @@ func (tx *Tx) scan(ctx context.Context, keyspace string, keys Range) ([]*pb.Rang
 	}
 }
 
-// knownRows returns the first rows of a scan, up to its unread part.
-func (tx *Tx) knownRows(scan *rangeScan) (rows []*pb.RangeRows_Row, _ error) {
-	states := tx.knownKeys(scan, scan.known())
+// knownRows returns the first rows of a scan, up to its unread part, with the values that the transaction sees.
+func (tx *Tx) knownRows(scan *rangeScan) ([]knownKey, error) {
+	keys := tx.knownKeys(scan, scan.known())
 	if scan.name.Reverse {
-		slices.Reverse(states)
+		slices.Reverse(keys)
 	}
-	for _, state := range states {
+	rows := keys[:0]
+	for _, known := range keys {
 		if scan.name.Limit > 0 && len(rows) == scan.name.Limit {
 			break
 		}
-		value, err := state.overlay(scan.scanned.rows[state.key])
+		value, err := known.overlay(known.value)
 		if err != nil {
 			return nil, err
 		}
 		if value != nil {
-			rows = append(rows, &pb.RangeRows_Row{Key: []byte(state.key), Value: value})
+			rows = append(rows, knownKey{known.keyState, value})
 		}
 	}
 	return rows, nil
@@ -349,9 +349,11 @@ func (tx *Tx) deleteRange(ctx context.Context, keyspace string, keys Range) (del
 	keys.KeysOnly = !slices.ContainsFunc(tx.written, (*keyState).hasBound)
 	scan := tx.beginScan(keyspace, keys)
 	for {
-		for _, state := range slices.DeleteFunc(tx.knownKeys(scan, scan.all), (*keyState).isDeleted) {
-			tx.buffer(keyspace, writeOptions{}.delete(state.key))
-			deleted++
+		for _, known := range tx.knownKeys(scan, scan.all) {
+			if !known.isDeleted() {
+				tx.buffer(keyspace, writeOptions{}.delete(known.key))
+				deleted++
+			}
 		}
 		if len(tx.written) > transactionMaxKeys {
 			const advice = "narrow the range, or use the plain range delete, which is not atomic"
@@ -369,19 +371,24 @@ func (tx *Tx) deleteRange(ctx context.Context, keyspace string, keys Range) (del
 }
 
 // knownKeys returns the keys of a span that a scan has found, or that the transaction has written, in ascending order.
-func (tx *Tx) knownKeys(scan *rangeScan, keys span) []*keyState {
-	states := map[string]*keyState{}
-	for key := range scan.scanned.rows {
-		if keys.contains(key) {
-			states[key] = &keyState{keyName: keyName{scan.name.keyspace, key}}
-		}
-	}
+func (tx *Tx) knownKeys(scan *rangeScan, keys span) []knownKey {
+	start, _ := searchKey(scan.scanned.rows, keys.start)
+	end, _ := searchKey(scan.scanned.rows, keys.end)
+	found := scan.scanned.rows[start:max(start, end)]
+
+	known := slices.Clone(found)
 	for _, state := range tx.written {
-		if state.keyspace == scan.name.keyspace && keys.contains(state.key) {
-			states[state.key] = state
+		if state.keyspace != scan.name.keyspace || !keys.contains(state.key) {
+			continue
+		}
+		if index, isFound := searchKey(found, state.key); isFound {
+			known[index].keyState = *state
+		} else {
+			known = append(known, knownKey{keyState: *state})
 		}
 	}
-	return slices.SortedFunc(maps.Values(states), func(a, b *keyState) int { return cmp.Compare(a.key, b.key) })
+	slices.SortFunc(known, compareKeys)
+	return known
 }
 
 func (tx *Tx) readPart(ctx context.Context, scan *rangeScan, limit int) error {

@@ -104,6 +104,12 @@ func (f *fields) content(field protowire.Number) fields {
 	return nil
 }
 
+// usualValue reads a Value, and reports whether it has just the usual fields. The value shares the message's memory.
+func (f *fields) usualValue(value *pb.Value) bool {
+	value.Value, value.Version, value.ExpiresAtMs = f.content(valueField), f.number(versionField), f.number(expiryField)
+	return len(*f) == 0
+}
+
 // eachItem visits the items in a message of a pipeline, and skips unknown fields.
 func eachItem(message fields, visit func(fields) error) error {
 	for len(message) > 0 {
@@ -173,10 +179,10 @@ func (d *answerDecoder) keyAnswer(encoded []byte) (keyAnswer, error) {
 		return keyAnswer{PipelineAnswer: answer}, proto.Unmarshal(result, written.Outcome)
 	}
 
-	value, version, expiresAtMs := result.content(valueField), result.number(versionField), result.number(expiryField)
-	if isUsual && len(result) == 0 {
-		value = bytes.Clone(value)
-		return keyAnswer{id: id, value: value, version: version, expiresAtMs: expiresAtMs, receipt: d.receipt}, nil
+	var found pb.Value
+	if isUsual && result.usualValue(&found) {
+		value := bytes.Clone(found.Value)
+		return keyAnswer{id: id, value: value, version: found.Version, expiresAtMs: found.ExpiresAtMs, receipt: d.receipt}, nil
 	}
 
 	answer := &pb.PipelineAnswer{}

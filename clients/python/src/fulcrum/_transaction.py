@@ -19,7 +19,7 @@ from fulcrum._keys import OMITTED, Key, encode_key, encode_keys, shown
 from fulcrum._reader import Place, Reader
 from fulcrum._results import Receipt, Row, Written, receipt_of
 from fulcrum._runtime import Pending, deferred, now, sleep
-from fulcrum._scanned import RangeScan, ScannedRows, Span, contains
+from fulcrum._scanned import RangeScan, ScannedRows, Span
 from fulcrum._scope import OuterCall, PlainReads, Scope, current_scope, within
 from fulcrum._session import Session
 from fulcrum._wire import Condition, Data, Seconds
@@ -184,10 +184,12 @@ class Transaction:
         self._request.ranges.add(keyspace=scan.read.keyspace, check=found.check)
         scan.add(part, limit, found)
 
-    def _known_keys(self, name: str, span: Span) -> set[bytes]:
+    def _known_keys(self, name: str, span: Span) -> list[bytes]:
         """The keys of a range that a scan has found, or that the transaction has written."""
         written = (key for keyspace, key in self._writes if keyspace == name)
-        return {key for key in (*self._scanned[name].rows, *written) if contains(span, key)}
+        # Unlike a set, this keeps the order of the rows, which makes their sort cheap.
+        start, end = span
+        return [key for key in dict.fromkeys((*self._scanned[name].rows, *written)) if start <= key < end]
 
     def _is_deleted(self, place: Place) -> bool:
         return place in self._writes and self._writes[place].HasField("delete")
