@@ -17,7 +17,11 @@ pub(crate) fn run(flags: &[String]) -> Result<u8> {
     if flags == ["--install"] {
         return callers::install().map(|()| 0);
     }
-    let built = build(&["fulcrum-bench", "fulcrum-shard-node", "fulcrum-router"])?;
+    let mut programs = vec!["fulcrum-bench", "fulcrum-shard-node", "fulcrum-router"];
+    if scenario(flags) == Some("growth") {
+        programs.push("fulcrum");
+    }
+    let built = build(&programs)?;
     if built != 0 {
         return Ok(built);
     }
@@ -25,7 +29,7 @@ pub(crate) fn run(flags: &[String]) -> Result<u8> {
     if needs_etcd(flags) {
         bench.env(etcd::VARIABLE, etcd::required(root())?);
     }
-    if runs_packages(flags) {
+    if matches!(scenario(flags), Some("packages" | "mirrors")) {
         callers::install()?;
     }
     process::run(bench.args(flags))
@@ -48,9 +52,9 @@ fn build(programs: &[&str]) -> Result<u8> {
     process::run(build.args(programs.iter().flat_map(|program| ["--bin", program])))
 }
 
-fn runs_packages(flags: &[String]) -> bool {
-    let words: Vec<&str> = flags.iter().flat_map(|flag| flag.split('=')).collect();
-    words.array_windows().any(|pair| matches!(pair, ["--only", "packages" | "mirrors"]))
+/// Returns the value of `--only`.
+fn scenario(flags: &[String]) -> Option<&str> {
+    flags.iter().flat_map(|flag| flag.split('=')).skip_while(|word| *word != "--only").nth(1)
 }
 
 /// Whether this command must provide etcd: the flags run a scenario and do not include `--etcd`.

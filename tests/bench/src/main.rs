@@ -84,7 +84,8 @@ enum Scenario {
     LongReads,
     /// Appends of 64 writers to one feed, beside puts, Valkey and PostgreSQL
     Feeds,
-    /// Fills one node, and measures CPU time, cold reads, starts, memory and disk writes at several sizes
+    /// Fills one node, and measures CPU time, cold reads, starts, memory and disk writes at several sizes. Then
+    /// times a count, a scan, a range delete and a backup
     Growth,
 }
 

@@ -2,6 +2,10 @@
 //!
 //! The scenario loads random keys up to each size, kills the node, and starts it again. Before the start and before each
 //! read, it removes the node's files from the page cache. It needs Linux, and TMPDIR on a disk.
+//!
+//! At the last size, it also times the [commands](bulk) that handle all keys.
+
+mod bulk;
 
 use super::processes::Processes;
 use super::sandbox::until_ready;
@@ -21,6 +25,7 @@ use std::path::{Path, PathBuf};
 use tokio::time::Instant;
 
 const NODE: Member = Member::Node(1);
+const KEYSPACE: &str = "growth";
 const GROUPS: u32 = 8;
 const READS: usize = 31;
 const SCAN_ROWS: u64 = 10;
@@ -43,9 +48,11 @@ pub(crate) struct GrowthOptions {
 
 pub(crate) fn run(plan: Plan, cluster: &ClusterOptions, options: &GrowthOptions) -> Result<Vec<Row>> {
     ensure!(options.sizes_mb.is_sorted_by(|smaller, larger| smaller < larger), "--sizes-mb must ascend");
+    let program = cluster.programs()?.join("fulcrum");
+    ensure!(program.is_file(), "cannot find {}; build it with `cargo programs`", program.display());
     in_sandbox(async |sandbox| {
         let processes = &mut Processes::start(sandbox, cluster, 1).await?;
-        let keyspace = scenario::keyspace(&processes.client, "growth", plan.mode, 1, GROUPS).await?;
+        let keyspace = scenario::keyspace(&processes.client, KEYSPACE, plan.mode, 1, GROUPS).await?;
         let mut rows = Vec::new();
         let mut loaded = 0;
         for megabytes in &options.sizes_mb {
@@ -60,6 +67,9 @@ pub(crate) fn run(plan: Plan, cluster: &ClusterOptions, options: &GrowthOptions)
             rows.extend(of_size.into_iter().map(|row| Row { name: format!("{megabytes} MB, {}", row.name), ..row }));
             loaded = keys;
         }
+
+        eprintln!("counting, scanning, deleting and backing up ...");
+        rows.extend(bulk::measure(processes, &program, sandbox.path(), loaded, options.record_bytes).await?);
         Ok(rows)
     })
 }
