@@ -31,7 +31,7 @@ const GAP_WORK: usize = 512;
 const SCATTERED_WORK: usize = 4_096;
 /// The work of the shortest run that a walk records.
 const SHORT_GAP_WORK: usize = 4;
-/// Memory limit of one set of gaps. It is enough for about 15 million short keys.
+/// Memory limit of one set of gaps. About 15 million short keys reach it, and the gaps then grow.
 const BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Estimated memory of a gap in addition to its keys.
 const OVERHEAD_BYTES: usize = 96;
@@ -135,15 +135,28 @@ impl Gaps {
     fn insert(&mut self, from: Bytes, to: Bytes, hidden: Version) {
         let (start, end) = if from < to { (from, to) } else { (to, from) };
         if self.bytes > BYTES_MAX {
-            // Most of the old gaps cover records that merges have dropped. Walks find the others again.
-            *self = Self::default();
+            self.join_pairs();
         }
 
         // The gaps must stay disjoint.
         self.invalidate_range(&start, &end);
+        self.add(start, Gap { end, hidden });
+    }
 
-        self.bytes += start.len() + end.len() + OVERHEAD_BYTES;
-        self.by_start.insert(start, Gap { end, hidden });
+    fn add(&mut self, start: Bytes, gap: Gap) {
+        self.bytes += start.len() + gap.end.len() + OVERHEAD_BYTES;
+        self.by_start.insert(start, gap);
+    }
+
+    /// Halves the number of gaps at least. It joins adjoining ones in pairs, because walks over a run that exceeds the
+    /// limit would otherwise begin again and again. It drops the others, which walks find again.
+    fn join_pairs(&mut self) {
+        let mut gaps = std::mem::take(self).by_start.into_iter().peekable();
+        while let Some((start, gap)) = gaps.next() {
+            if let Some((_, next)) = gaps.next_if(|(next_start, _)| *next_start == gap.end) {
+                self.add(start, Gap { end: next.end, hidden: gap.hidden.max(next.hidden) });
+            }
+        }
     }
 }
 
@@ -232,5 +245,43 @@ impl<F: Fn(&KeyRange) -> I, I: Cursor> Cursor for Walk<'_, F, I> {
 
     fn record(&self) -> RecordRef<'_> {
         self.skipped.as_ref().map_or_else(|| self.records.record(), Record::lend)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Long keys reach the limit with few gaps.
+    fn key(number: u64) -> Bytes {
+        [&number.to_be_bytes()[..], &[0; 2_000]].concat().into()
+    }
+
+    #[test]
+    fn a_run_beyond_the_memory_limit_stays_one_jump() {
+        let mut gaps = Gaps::default();
+        let mut inserts = 0;
+        // Like a walk, continue behind the known gaps.
+        let known = |gaps: &Gaps| gaps.jump_from(&key(0), Direction::Forward);
+        let end_of = |jump: Jump| u64::from_be_bytes(*jump.exit.first_chunk().unwrap());
+        while let next @ ..2_500 = known(&gaps).map_or(0, end_of) {
+            gaps.insert(key(next), key(next + 1), Version(if next == 7 { 9 } else { 1 }));
+            inserts += 1;
+            assert!(inserts < 2_600 && gaps.bytes < BYTES_MAX + 5_000, "{inserts} inserts have reached {next}");
+        }
+        assert_eq!(known(&gaps).unwrap().hidden, Version(9));
+
+        gaps.invalidate(&key(100));
+        assert!(known(&gaps).map(end_of).is_some_and(|end| (90..=100).contains(&end)));
+    }
+
+    #[test]
+    fn separate_gaps_are_never_joined() {
+        let mut gaps = Gaps::default();
+        for number in (0..5_000).step_by(2) {
+            gaps.insert(key(number), key(number + 1), Version(1));
+        }
+        assert!(gaps.bytes < BYTES_MAX + 5_000);
+        assert!((1..5_000).step_by(2).all(|live| gaps.containing(&key(live)).is_none()));
     }
 }
