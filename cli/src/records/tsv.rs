@@ -136,22 +136,30 @@ pub(super) fn write(record: &KeyValueRecord, line: &mut Vec<u8>) {
 /// Escapes the first byte of a line.
 pub(super) fn escape_first(line: &mut Vec<u8>) {
     if let Some(first) = line.first().copied() {
-        line.splice(..1, format!("\\x{first:02x}").into_bytes());
+        line.splice(..1, hexadecimal(first));
     }
 }
 
 /// Appends a key or value, with its backslashes and control characters escaped.
-fn escape(field: &[u8], line: &mut Vec<u8>) {
-    for byte in field {
-        match byte {
+fn escape(mut field: &[u8], line: &mut Vec<u8>) {
+    while let Some(at) = field.iter().position(|byte| *byte == b'\\' || byte.is_ascii_control()) {
+        line.extend_from_slice(&field[..at]);
+        match field[at] {
             b'\\' => line.extend_from_slice(b"\\\\"),
             b'\t' => line.extend_from_slice(b"\\t"),
             b'\n' => line.extend_from_slice(b"\\n"),
             b'\r' => line.extend_from_slice(b"\\r"),
-            control if control.is_ascii_control() => line.extend_from_slice(format!("\\x{control:02x}").as_bytes()),
-            other => line.push(*other),
+            control => line.extend_from_slice(&hexadecimal(control)),
         }
+        field = &field[at + 1..];
     }
+    line.extend_from_slice(field);
+}
+
+/// Returns the escape sequence of any byte. `format!` would take half of the time of an export of binary values.
+fn hexadecimal(byte: u8) -> [u8; 4] {
+    let digit = |number: u8| b"0123456789abcdef"[usize::from(number)];
+    [b'\\', b'x', digit(byte >> 4), digit(byte & 15)]
 }
 
 #[cfg(test)]
