@@ -24,7 +24,7 @@ pub(super) async fn measure(
     let deleted = (0..keys).filter(|number| scattered_key(*number) < MIDDLE).count() as u64;
     let commands = [
         ("count", format!("scan {KEYSPACE} --count"), keys),
-        ("scan", format!("export {KEYSPACE} -"), keys),
+        ("scan", format!("export {KEYSPACE} - --format csv"), keys),
         ("delete of a half", format!("delete-range {KEYSPACE} --end {MIDDLE} --yes"), deleted),
         ("backup of the rest", format!("backup create backup --keyspace {KEYSPACE}"), keys - deleted),
     ];
