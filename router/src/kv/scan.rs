@@ -50,6 +50,8 @@ use tokio::time::Instant;
 /// After this many rounds of reads, the scan sends a short or empty page. Its token saves the progress over deleted
 /// keys.
 const ROUNDS_PER_PAGE: usize = 64;
+/// After this many rounds of a scan, a page also ends once half of its time has passed. A short scan keeps all its time.
+const ROUNDS_UNHURRIED: u64 = 4;
 
 /// Only this many rounds at the start of a scan are traced. A complete trace of a large scan would be unreadable.
 const ROUNDS_TRACED: u64 = 8;
@@ -199,7 +201,8 @@ impl Scan {
         let mut page = Page::new(self.page_rows);
         let mut counted = 0;
         self.merge.fill(&mut page);
-        for _ in 0..ROUNDS_PER_PAGE {
+        let half_time = began + until.saturating_duration_since(began) / 2;
+        for earlier_rounds in 0..ROUNDS_PER_PAGE {
             // A merge without groups would look finished.
             let is_finished = self.assigned_map.is_some() && self.merge.is_finished();
             if !is_finished && self.lets_groups_count() {
@@ -207,7 +210,8 @@ impl Scan {
                 counted += Box::pin(self.count(until, trace)).await?;
                 break;
             }
-            if is_finished || self.ends_page(&page) {
+            let is_late = earlier_rounds > 0 && self.rounds >= ROUNDS_UNHURRIED && Instant::now() >= half_time;
+            if is_finished || self.ends_page(&page) || is_late {
                 break;
             }
             let round = self.begin_round(until, trace).await?;

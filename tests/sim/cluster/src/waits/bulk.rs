@@ -76,6 +76,30 @@ async fn bulk_operations_in_8_groups_take_few_round_trips_and_spare_another_keys
     assert!(delete < 30.0 && first_row < 4.0);
 }
 
+#[fulcrum_sim_hosts::test]
+#[ignore = "slow"]
+async fn a_scan_passes_more_tombstones_than_fit_into_its_deadline() {
+    const ROWS: usize = 45_000;
+    let site = Site::start(ROUND_TRIP).await;
+    let in_zone_a = KeyspaceSpec { zones: Some(name_of(Zone::A)), ..spec(Mode::Sync, 1, 1) };
+    site.create(&[("k".to_owned(), in_zone_a)]).await;
+    let near = site.observer.keyspace("k");
+    for mutation in [Mutation::put("v"), Mutation::Delete] {
+        for rows in Vec::from_iter(0..ROWS).chunks(1_000) {
+            let writes = rows.iter().map(|row| WriteOp::new(key(*row), mutation.clone()));
+            near.batch_write(Vec::from_iter(writes)).await.unwrap();
+        }
+    }
+    near.put(key(ROWS), "v").await.unwrap();
+
+    // The rounds before the first row take about 2 s. A pin remembers no gaps, so a retry would get no further.
+    let client = Client::new(listing_routers(Zone::C).deadline(ms(1_200))).unwrap();
+    let snapshot = client.snapshot(["k"]).await.unwrap();
+    let rows: Vec<_> = snapshot.keyspace("k").scan(Range::all()).rows().try_collect().await.unwrap();
+    assert_eq!(Vec::from_iter(rows.into_iter().map(|row| row.key)), [key(ROWS)]);
+    assert_eq!(snapshot.keyspace("k").scan(Range::all()).count().await.unwrap(), 1);
+}
+
 /// `fulcrum backup create` reads the groups in this way. Only zone a has replicas.
 #[fulcrum_sim_hosts::test]
 #[ignore = "slow"]
