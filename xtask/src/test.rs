@@ -126,6 +126,10 @@ pub(crate) fn nightly(args: &NightlyArgs) -> Result<u8> {
         }
         process::run(&mut tests)
     })?;
+    report.step("scenarios of the lab", || {
+        let lab = [&SIMULATIONS[..], &["--package=fulcrum-lab", "--lib"]].concat();
+        process::run(&mut optimised_tests(&lab, &["--", "--ignored", "long_search_plays_each_scenario"]))
+    })?;
     report.step("other searches", || {
         let mut tests = mutants::in_copy(nextest("nightly")?);
         process::run(tests.args(["--lib", "--test=end-to-end", "--run-ignored=all"]))
