@@ -48,8 +48,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// After this many rounds of reads, the scan sends a short or empty page. Its token saves the progress over deleted
-/// keys.
-const ROUNDS_PER_PAGE: usize = 64;
+/// keys. A whole scan then continues in a pin, which learns no gaps for later scans, so the limit is high.
+const ROUNDS_PER_PAGE: usize = 512;
 /// After this many rounds of a scan, a page also ends once half of its time has passed. A short scan keeps all its time.
 const ROUNDS_UNHURRIED: u64 = 4;
 
