@@ -76,21 +76,41 @@ async fn bulk_operations_in_8_groups_take_few_round_trips_and_spare_another_keys
     assert!(delete < 30.0 && first_row < 4.0);
 }
 
-#[fulcrum_sim_hosts::test]
-#[ignore = "slow"]
-async fn a_scan_passes_more_tombstones_than_fit_into_its_deadline() {
-    const ROWS: usize = 45_000;
+/// Returns a site whose keyspace `k` has one replica in zone a, with so many tombstones before its only row.
+async fn start_with_tombstones(tombstones: usize) -> Site {
     let site = Site::start(ROUND_TRIP).await;
     let in_zone_a = KeyspaceSpec { zones: Some(name_of(Zone::A)), ..spec(Mode::Sync, 1, 1) };
     site.create(&[("k".to_owned(), in_zone_a)]).await;
     let near = site.observer.keyspace("k");
     for mutation in [Mutation::put("v"), Mutation::Delete] {
-        for rows in Vec::from_iter(0..ROWS).chunks(1_000) {
+        for rows in Vec::from_iter(0..tombstones).chunks(1_000) {
             let writes = rows.iter().map(|row| WriteOp::new(key(*row), mutation.clone()));
             near.batch_write(Vec::from_iter(writes)).await.unwrap();
         }
     }
-    near.put(key(ROWS), "v").await.unwrap();
+    near.put(key(tombstones), "v").await.unwrap();
+    site
+}
+
+#[fulcrum_sim_hosts::test]
+#[ignore = "slow"]
+async fn only_the_first_scan_of_a_queue_passes_its_tombstones() {
+    const ROWS: usize = 160_000;
+    let _site = start_with_tombstones(ROWS).await;
+    let far = Client::new(listing_routers(Zone::C).deadline(ms(30_000))).unwrap().keyspace("k");
+    let first_key = async || pin!(far.scan(Range::all()).limit(1).rows()).try_next().await.unwrap().unwrap().key;
+    assert_eq!(first_key().await, key(ROWS));
+
+    let began = elapsed();
+    assert_eq!(first_key().await, key(ROWS));
+    assert!(elapsed() - began < 4 * ROUND_TRIP, "{:?}", elapsed() - began);
+}
+
+#[fulcrum_sim_hosts::test]
+#[ignore = "slow"]
+async fn a_scan_passes_more_tombstones_than_fit_into_its_deadline() {
+    const ROWS: usize = 45_000;
+    let _site = start_with_tombstones(ROWS).await;
 
     // The rounds before the first row take about 2 s. A pin remembers no gaps, so a retry would get no further.
     let client = Client::new(listing_routers(Zone::C).deadline(ms(1_200))).unwrap();
